@@ -18,6 +18,8 @@
 - Offsets below the local start come from the history. If the store is all that a fetch waits for,
   it may pass its deadline, and ends with a retriable error: an empty result would hide records.
 - A fetch in a session reads only the marked partitions (see `fetch_sessions`).
+- A fetch that names ranges gets only those offsets (see `storage.records.range_cutter`). Batches
+  that it uses in part are cached for the next one.
 - Fetches that wake together get a limited share of each event-loop iteration.
 
 A *standing fetch* is a session's fetch that allows interim responses. When a few new records wake
@@ -35,11 +37,13 @@ truncation).
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from itertools import pairwise
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from ringlog.broker.handlers.fetch_sessions import FetchSession, FetchSessions
+from ringlog.broker.replicas.batch_cache import BatchCache, Source, source_of
 from ringlog.broker.replicas.manager import PartitionManager, WaitingFetch
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.purgatory import ByteWait
@@ -59,6 +63,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol.framing import MAX_PAYLOAD_FRAMES
 from ringlog.client.protocol.messages import (
+    MAX_FETCH_RANGES,
     FetchPartition,
     FetchRequest,
     FetchResponse,
@@ -68,6 +73,7 @@ from ringlog.storage.errors import StorageError
 from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.range_cutter import Cut, RangeCutter
 from ringlog.storage.types import LeaderEpoch, Offset
 
 MAX_PARTITIONS = 4_096
@@ -82,8 +88,8 @@ class _Read:
     """The read of one partition in one fetch attempt."""
 
     __slots__ = (
-        "data", "error", "failed_at", "is_at_end", "is_limited", "is_remote", "partition", "plan",
-        "uncommitted", "view",
+        "cost_bytes", "cut", "cutter", "data", "error", "failed_at", "is_at_end", "is_limited",
+        "is_remote", "partition", "plan", "source", "uncommitted", "uncut", "view",
     )  # fmt: skip
 
     def __init__(self, *, uncommitted: bool) -> None:
@@ -100,16 +106,47 @@ class _Read:
         """Whether a size limit ended the read although more records were available."""
         self.is_remote = False
         """Whether the history was asked. Without data or an error, it is still loading."""
+        self.cutter: RangeCutter | None = None
+        """Set if the fetch names ranges, as is `source`."""
+        self.source: Source | None = None
+        self.uncut: ReadResult | None = None
+        """Batches that have been read, and wait for a worker to cut them."""
+        self.cut: Cut | None = None
+        self.cost_bytes = 0
+        """The bytes read or produced. Cutting must not let a request do unlimited work."""
+
+    @property
+    def needs_worker(self) -> bool:
+        """Whether the reactor has left the read or its cutting undone."""
+        has_work = self.plan is not None or self.uncut is not None
+        return has_work and self.error is None and not self.data
 
     def end(self, partition: Partition) -> Offset:
         """Return the offset up to which the partition can be read."""
         return partition.high_watermark if self.uncommitted else partition.stable_end
 
     def run(self, *, cached_only: bool) -> ReadResult | None:
-        """Run the plan, on any thread."""
-        assert self.plan is not None
-        result = self.plan.run(cached_only=cached_only)
-        return result if result is None or self.view is None else self.view(result)
+        """Run the plan and cut its result, on any thread."""
+        result = self.uncut
+        if result is None and self.plan is not None:
+            result = self.plan.run(cached_only=cached_only)
+            if result is not None and self.view is not None:
+                result = self.view(result)
+        if result is None:
+            return None
+        if self.cutter is None or not result.data:
+            self.cost_bytes = len(result.data)
+            return result
+        cut = self.cutter.from_read(result.data, is_quick=cached_only)
+        self.uncut = result if cut is None else None
+        return None if cut is None else self.result_of(cut, result.data)
+
+    def result_of(self, cut: Cut, read: bytes = b"") -> ReadResult:
+        """Keep a cut of the bytes in `read`, and return its batches."""
+        assert self.cutter is not None
+        self.cut = cut
+        self.cost_bytes = max(len(read), cut.size_bytes, self.cutter.indexed_bytes)
+        return ReadResult(cut.joined(read), Offset(cut.next_offset))
 
 
 _Outcomes = list[tuple[_Read, ReadResult | Exception | None]]
@@ -145,6 +182,7 @@ class FetchHandler:
         self.history = history
         self.max_waiting = max_waiting
         self.sessions = FetchSessions(shell, partitions)
+        self.batches = BatchCache(shell)
         self._max_bytes = max_bytes
         self._max_wait_ms = max_wait_ms
         self._woken: deque[Callable[[], None]] = deque()
@@ -194,6 +232,9 @@ class FetchHandler:
                 f"a fetch request may name at most {MAX_PARTITIONS} partitions",
                 hint="split it into several requests",
             )
+        for target in request.partitions:
+            if target.ranges:
+                _check_ranges(request, target)
         wait_ms = min(max(request.max_wait_ms, 0), self._max_wait_ms)
         max_bytes = max(1, min(request.max_bytes, self._max_bytes, reply.available_bytes))
         if allowed_bytes is not None:
@@ -308,9 +349,11 @@ class _Fetch:
             self._reads.append(read)
             if isinstance(read.error, OffsetOutOfRange):
                 self._require_confirmation(target, read)
-            elif read.plan is not None and read.error is None and not read.data:
+            elif read.needs_worker:
                 cold.append(read)
-            left -= len(read.data)
+                # Uncut batches are not charged yet, so leave the further reads to the worker too.
+                reads_memory = reads_memory and read.uncut is None
+            left -= read.cost_bytes
         return cold, left
 
     def _require_confirmation(self, target: FetchPartition, read: _Read) -> None:
@@ -358,21 +401,44 @@ class _Fetch:
             if not is_readable or left <= 0:
                 return
             max_bytes = max(1, min(left, target.max_bytes))
-            log = partition.log
-            if target.offset < log.log_start:
-                read.is_remote = True
-                found = self._handler.history.read(partition, target.offset, max_bytes)
-                self._store_result(read, found)
-                return
-            if target.offset > log.written.offset:
-                return  # followers have committed it, and the local write will wake the fetch
-            read.plan = log.plan_read(Offset(target.offset), max_bytes, end=read.end(partition))
-            if log.markers is not None and not read.uncommitted:
-                read.view = partial(committed_view, offset=target.offset, state=log.transactions)
-            if read.plan is not None and reads_memory:
+            self._prepare(target, read, partition, max_bytes)
+            is_ready = read.uncut is not None and read.cutter is None
+            if is_ready or (reads_memory and not read.data):
                 self._store_result(read, read.run(cached_only=True))
         except (BrokerError, StorageError) as error:
             self._failed(read, error)
+
+    def _prepare(
+        self, target: FetchPartition, read: _Read, partition: Partition, max_bytes: int
+    ) -> None:
+        """Take the batches from the cache or the history, or else plan to read the log."""
+        log = partition.log
+        end = read.end(partition)
+        wanted_end = None
+        if ranges := [(start, min(stop, end)) for start, stop in target.ranges if start < end]:
+            cache = self._handler.batches
+            wanted_end = ranges[-1][1]
+            read.source = source_of(partition)
+            read.cutter = RangeCutter(
+                ranges,
+                cache.batches(read.source),
+                max_bytes=max_bytes,
+                max_batch_bytes=cache.max_batch_bytes,
+            )
+            if (cut := read.cutter.from_indexed()) is not None:
+                self._store_result(read, read.result_of(cut))
+                return
+        if target.offset < log.log_start:
+            read.is_remote = True
+            read.uncut = self._handler.history.read(partition, target.offset, max_bytes, wanted_end)
+            return
+        if target.offset > log.written.offset:
+            return  # followers have committed it, and the local write will wake the fetch
+        read.plan = log.plan_read(Offset(target.offset), max_bytes, end=end)
+        if read.plan is not None and wanted_end is not None:
+            read.plan.wanted_end = min(read.plan.wanted_end, Offset(wanted_end))
+        if log.markers is not None and not read.uncommitted:
+            read.view = partial(committed_view, offset=target.offset, state=log.transactions)
 
     def _store_result(self, read: _Read, result: ReadResult | None) -> None:
         if result is not None:
@@ -545,6 +611,9 @@ class _Fetch:
                 frame = len(frames)
                 frames.append(read.data)
                 left -= len(read.data)
+                if read.cut is not None and read.source is not None:
+                    for batch, offsets in read.cut.used:
+                        self._handler.batches.note_cut(read.source, batch, offsets)
                 # The topic may have been deleted while a worker was reading.
                 if read.partition and (topic := topics.get(read.partition.key.topic)):
                     topic.bytes_out += len(read.data)
@@ -584,6 +653,25 @@ class _Fetch:
             self._handler.partitions.readers.remove(self._entry)
             self._entry = None
             self._handler.resume(self.attempt)
+
+
+def _check_ranges(request: FetchRequest, target: FetchPartition) -> None:
+    if request.session_id or request.uncommitted or not request.reads_gaps:
+        raise InvalidRequest(
+            "a fetch of ranges needs reads_gaps, and cannot be uncommitted or in a session",
+            hint="send it as a request of its own",
+        )
+    ranges = target.ranges
+    if (
+        len(ranges) > MAX_FETCH_RANGES
+        or ranges[0][0] != target.offset
+        or any(start >= end for start, end in ranges)
+        or any(low[1] > high[0] for low, high in pairwise(ranges))
+    ):
+        raise InvalidRequest(
+            "the ranges of a fetch must start at its offset, ascend, and not be empty or overlap",
+            hint=f"send at most {MAX_FETCH_RANGES} such ranges for each partition",
+        )
 
 
 def _check_epoch(partition: Partition, target: FetchPartition) -> None:
@@ -666,6 +754,8 @@ def _result(read: _Read, frame: int, partitions: PartitionManager) -> FetchResul
         return FetchResult(-1, -1, frame, error)
     end = read.end(partition) if read.failed_at is None else read.failed_at
     result = FetchResult(end, partition.first_offset, frame, error)
+    if read.cut is not None and frame >= 0:
+        result.parts = tuple(read.cut.parts)
     if partition.log.markers is not None and error is None and not read.uncommitted:
         result.held_back = partition.held_back
         result.blocked_by = partitions.blocked_by(partition)
@@ -681,7 +771,7 @@ def _run_cold(cold: list[_Read], max_bytes: int) -> _Outcomes:
         try:
             result = read.run(cached_only=False)
             outcomes.append((read, result))
-            max_bytes -= len(result.data) if result is not None else 0
+            max_bytes -= read.cost_bytes
         except StorageError as error:
             outcomes.append((read, error))
     return outcomes

@@ -55,6 +55,7 @@ class _Progress(NamedTuple):
     is_redrive: bool
     is_idle: bool = False
     """True if it has an offset but no subscriber. The coordinator then does not count losses."""
+    is_shared: bool = False
 
 
 class _Oldest(NamedTuple):
@@ -164,6 +165,8 @@ class GroupSampler:
         def read(index: int, offset: int, max_bytes: int, *, uncommitted: bool = False) -> None:
             row = wanted[index][0]
             where = FetchPartition(row.topic, *row.key, offset, max_bytes)
+            if row.is_shared and max_bytes == 1 and not uncommitted:
+                where.ranges = ((offset, offset + 1),)  # the leader has cached this batch
             route, request = partition_read(where)
             request.uncommitted = uncommitted
             self._context.internal_client.request(
@@ -277,7 +280,16 @@ def _group_progress(
             add("group_lost_records_total", labels, ledger.lost)
             add("dead_letters_total", labels, ledger.parked)
             is_idle = ledger.has_offset and name not in subscribed
-            yield _Progress(labels, name, key, _finished(ledger), is_redrive=False, is_idle=is_idle)
+            is_shared = group.settings.group_mode == "shared"
+            yield _Progress(
+                labels,
+                name,
+                key,
+                _finished(ledger),
+                is_redrive=False,
+                is_idle=is_idle,
+                is_shared=is_shared,
+            )
 
 
 def _finished(ledger: Ledger) -> RedrivenOffsets:

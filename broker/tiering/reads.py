@@ -25,7 +25,7 @@ from ringlog.copying.history_reader import PartitionHistory, Place, part_with
 from ringlog.copying.packs import Part
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.log.read import ReadResult
-from ringlog.storage.records.ranges import batches_from
+from ringlog.storage.records.ranges import batches_from, through
 from ringlog.storage.types import Offset
 
 WAIT_MS = 2_000
@@ -105,8 +105,12 @@ class HistoryReads:
         self._missed_ms: dict[_Source, int] = {}
         """When each partition that is being read last missed the cache."""
 
-    def read(self, partition: Partition, offset: int, max_bytes: int) -> ReadResult | None:
+    def read(
+        self, partition: Partition, offset: int, max_bytes: int, wanted_end: int | None = None
+    ) -> ReadResult | None:
         """Return batches from an offset, or None and wake the partition's readers later.
+
+        No batch starts at or after `wanted_end`.
 
         Raises:
             OffsetNotAvailable, PartitionDamaged: The store fails, or lacks the offset.
@@ -114,7 +118,8 @@ class HistoryReads:
         source = _Source(partition, partition.leader_epoch)
         for one in self._slices.get(source, {}).values():
             if offset < one.end and (part := part_with(one.parts, offset)) is not None:
-                data, end = batches_from(part[1], offset, one.end, max_bytes)
+                batches = part[1] if wanted_end is None else through(part[1], wanted_end)
+                data, end = batches_from(batches, offset, one.end, max_bytes)
                 one.is_finished = end >= min(one.end, one.parts[-1][0].end)
                 self._touch(one)
                 self._blocked.pop((partition, offset), None)

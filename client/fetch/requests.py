@@ -135,19 +135,21 @@ def fetch_rows(
 ) -> list[FetchPartition]:
     """Build the entries of a fetch request, and mark their partitions as in flight."""
     _set_in_flight(leader, sizes)
+    rows = []
     for state, size_bytes in sizes.items():
         state.requested_bytes = size_bytes
-    return [
-        FetchPartition(
+        ranges = state.skip_to_wanted() if state.wanted else ()
+        row = FetchPartition(
             state.partition.topic,
             state.topic_uuid,
             state.partition.partition,
             state.fetch_from,
             1 if state.wants_one else min(size_bytes, limits.partition_bytes) or 1,
             state.previous_epoch,
+            ranges,
         )
-        for state, size_bytes in sizes.items()
-    ]
+        rows.append(row)
+    return rows
 
 
 def _set_in_flight(leader: int, states: Iterable[FetchState]) -> None:

@@ -80,13 +80,14 @@ class Tail:
             crc=crc32c(batches, 0, KEEP_GIL),
         )
 
-    def window(self, offset: Offset, max_bytes: int) -> tuple[bytes, int, Offset]:
+    def window(self, offset: Offset, max_bytes: int, wanted_end: int) -> tuple[bytes, int, Offset]:
         """Return enough batches for a read from `offset`, with their byte position and offset.
 
         Any thread may call this for an offset that has been added, because the lists only grow.
         """
         first = bisect_right(self._offsets, offset) - 1
         end = bisect_left(self._positions, self._positions[first + 1] + max(max_bytes, 0))
+        end = min(end, bisect_left(self._offsets, wanted_end))
         return b"".join(self._chunks[first:end]), self._positions[first], self._offsets[first]
 
     def chunks(self) -> tuple[bytes, ...]:

@@ -87,3 +87,11 @@ class IndexedBatch:
         _, position = read_raw_varint(self._data, position, MAX_VARINT32_BYTES)
         _, position = read_raw_varint(self._data, position + 1, MAX_VARINT64_BYTES)
         return read_raw_varint(self._data, position, MAX_VARINT32_BYTES)[0] >> 1
+
+
+def batch_with(batches: Sequence[IndexedBatch], offset: int) -> IndexedBatch | None:
+    """Return the batch that covers an offset."""
+    for batch in batches:
+        if batch.header.base_offset <= offset < batch.header.next_offset:
+            return batch
+    return None

@@ -20,17 +20,24 @@ def batches_from(data: Buffer, offset: int, end: int, max_bytes: int) -> tuple[b
     to these offsets.
     """
     view = memoryview(data)
-    begin, _ = _pass_below(view, 0, offset)
+    begin, _ = pass_below(view, 0, offset)
     first = read_header(view, begin)
     second = begin + first.size_bytes
-    stop, next_offset = _pass_below(view[: begin + max_bytes], second, end)
+    stop, next_offset = pass_below(view[: begin + max_bytes], second, end)
     if not first.is_empty:
         return bytes(view[begin:stop]), max(next_offset, first.next_offset)
     gap_end = min(end, first.next_offset)
     return clip_gap(first, offset, gap_end) + view[second:stop], max(next_offset, gap_end)
 
 
-def _pass_below(view: memoryview, position: int, end: int) -> tuple[int, int]:
+def through(data: Buffer, end: int) -> memoryview:
+    """Return the leading batches that have an offset below `end`."""
+    view = memoryview(data)
+    last, _ = pass_below(view, 0, end - 1)
+    return view if last == len(view) else view[: last + read_header(view, last).size_bytes]
+
+
+def pass_below(view: memoryview, position: int, end: int) -> tuple[int, int]:
     """Return the position and offset after the whole batches below `end`. Without any, it is 0."""
     offset = 0
     while len(view) - position >= HEADER_SIZE:

@@ -118,6 +118,39 @@ def test_following_the_log_when_one_side_has_no_standing_fetch(old_side, release
         broker.stop()
 
 
+POOL = """from ringlog.client import Admin, BatchProducer, Consumer
+address = sys.argv[1]
+with Admin(address) as admin, BatchProducer(address, compression="lz4") as out:
+    admin.create_topic("t", partitions=1)
+    for number in range(200):
+        out.send("t", b"%d" % number * 100)
+settings = {"group_id": "g", "group_mode": "shared", "bootstrap_servers": address}
+done = []
+with Consumer("t", **settings) as first, Consumer("t", **settings) as second:
+    while len(done) < 200:
+        for member in (first, second):
+            for record in member.poll(0.05, max_records=7):
+                assert record.value == b"%d" % record.offset * 100
+                if record.attempt == 1 and record.offset % 5 == 0:
+                    member.nack(record)
+                elif member.ack(record):
+                    done.append(record.offset)
+assert sorted(done) == list(range(200))
+"""
+
+
+@pytest.mark.parametrize("release", ["0.7.0"], indirect=True)
+@pytest.mark.parametrize("old_side", ["client", "broker"])
+def test_work_queue_when_one_side_has_no_fetch_of_ranges(old_side, release, tmp_path):
+    client_root, broker_root = (release, ROOT) if old_side == "client" else (ROOT, release)
+    broker = BrokerProcess(tmp_path, program=python(broker_root, RUN_CLI))
+    broker.start()
+    try:
+        subprocess.run([*python(client_root, POOL), broker.address], check=True)
+    finally:
+        broker.stop()
+
+
 def wait_until(condition, what):
     deadline = time.monotonic() + 90
     while not condition():

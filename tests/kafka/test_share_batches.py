@@ -7,6 +7,7 @@ import pytest
 
 from ringlog import speedups
 from ringlog.broker.kafka.share import records
+from ringlog.broker.replicas import batch_cache
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import decode_records, encode_batch
 from ringlog.storage.types import Quota
@@ -66,8 +67,7 @@ def test_only_the_acquired_records_are_sent(wire, compression):
     assert take(second, 100) == (stored if compression else stored[9:])
 
 
-def test_a_cached_batch_is_sent_only_for_its_own_partition(broker, wire, monkeypatch):
-    monkeypatch.setattr(records, "CACHE_MS", 3_600_000)
+def test_a_cached_batch_is_sent_only_for_its_own_partition(broker, wire):
     broker.create_topic("u", 2)
     for partition, size in enumerate([1_000, 2_000]):
         fill(wire, 100, "u", partition, value_bytes=size)
@@ -78,7 +78,7 @@ def test_a_cached_batch_is_sent_only_for_its_own_partition(broker, wire, monkeyp
 
 
 def test_a_batch_that_decompresses_to_too_much_is_sent_whole(wire, monkeypatch):
-    monkeypatch.setattr(records, "CACHE_BYTES", 50_000)
+    monkeypatch.setattr(batch_cache, "CACHE_BYTES", 50_000)
     stored = produce(wire, "zstd")
     assert take(ShareMember(wire), 1) == stored
 

@@ -164,3 +164,18 @@ def test_closing_the_session_at_a_former_leader_keeps_the_locks(group):
     current.take(2)
     former.close_session()
     assert not current.ack(0, 1)
+
+
+@pytest.mark.parametrize("is_remote", [True, False])
+@pytest.mark.parametrize("has_queued_request", [True, False])
+def test_fetch_of_a_closed_connection_uses_no_delivery(group, is_remote, has_queued_request):
+    partition = next(n for n in range(3) if (n in group.remote) == is_remote)
+    (gone,) = group.join(partition)
+    (alive,) = group.join(partition)
+    gone.start_fetch(wait_ms=5_000)
+    if has_queued_request:  # the broker then stops reading the connection
+        gone.start_fetch()
+    assert not alive.fetch()
+    gone.wire.close()
+    group.fill(partition, 2)
+    assert alive.take(2) == [(0, 1), (1, 1)]

@@ -14,6 +14,6 @@ def test_sequence_with_a_standby(seed):
     run_sequence(seed, "standby")
 
 
-@seeds(0, 1)
+@seeds(0, 10)  # the second ends with a tiered topic
 def test_sequence_with_a_backup(seed):
     run_sequence(seed, "backup")

@@ -84,6 +84,7 @@ def test_invariants_hold():
     wanted = {*TIERING_FAULTS, "step-kill hits", "depose hits", "delete-records", "retention"}
     wanted |= {"tiered later", "expired pack", "remote fetch", "remote search", "members gone"}
     wanted |= {"unknown publication", "page", "placeholder", "backup reset", "quiet response"}
+    wanted |= {"remote cut"}
     for seed in (661, 9, 12, 26, *range(60)):
         wanted -= set(+Counter(run_or_fail(seed).counts))
         if not wanted:

@@ -24,6 +24,7 @@ from ringlog.broker.kafka.share.acks import (
     readable_topic,
     settle,
     share_acknowledge,
+    unprocessed,
 )
 from ringlog.broker.kafka.share.pace import (
     BATCH_OPTIMIZED,
@@ -31,7 +32,7 @@ from ringlog.broker.kafka.share.pace import (
     Delivery,
     records_to_acquire,
 )
-from ringlog.broker.kafka.share.records import BatchCache, LeaseReader, Room
+from ringlog.broker.kafka.share.records import LeaseReader, Room
 from ringlog.broker.kafka.share.sessions import Session, Sessions
 from ringlog.broker.transactions.calls import spawn
 from ringlog.client.errors import BrokerError
@@ -55,7 +56,7 @@ class _Partition:
 
 
 async def share_fetch(
-    sessions: Sessions, cache: BatchCache, request: kafka.ShareFetchRequest, call: Call
+    sessions: Sessions, request: kafka.ShareFetchRequest, call: Call
 ) -> kafka.ShareFetchResponse:
     """Acknowledge records and acquire more."""
     with attempt(GROUP_CODES) as whole:
@@ -72,8 +73,11 @@ async def share_fetch(
             leases[lease.topic_uuid, lease.partition].append(lease)
     for key, outcome in (await acks).items():
         rows[key].ack = outcome
-    readers = {key: LeaseReader(call, cache, session.group_id, leases[key]) for key in leases}
+    readers = {key: LeaseReader(call, session.group_id, leases[key]) for key in leases}
     await _deliver(call, session, readers, rows, min(request.max_bytes, MAX_RESPONSE_BYTES))
+    # Nothing may be awaited between this check and a response that has records.
+    if readers and call.client.has_hung_up():
+        await _take_back(call, session, readers, rows)
     call.client.state[_DELIVERY] = Delivery(
         monotonic_ms=call.gateway.context.runtime.monotonic_ms(),
         records=sum(one.end - one.start for each in readers.values() for one in each.delivered),
@@ -129,7 +133,7 @@ async def _acquire(
         if outcome.code:
             rows[key].outcome = outcome
     wait_ms = min(request.max_wait_ms, MAX_WAIT_MS)
-    if keys and not call.throttle_time_ms("out"):
+    if keys and call.client.is_open and not call.throttle_time_ms("out"):
         max_records = records_to_acquire(
             request,
             call.client.state.get(_DELIVERY, Delivery()),
@@ -201,10 +205,26 @@ async def _deliver(
     await settle(call, session, unsent)  # if this fails, the locks expire
 
 
+async def _take_back(
+    call: Call,
+    session: Session,
+    readers: dict[PartitionKey, LeaseReader],
+    rows: dict[PartitionKey, _Partition],
+) -> None:
+    """Remove the records from a response that cannot be sent, and end their leases."""
+    unsent = []
+    for key, reader in readers.items():
+        rows[key].records = b""
+        rows[key].acquired = []
+        if returned := [unprocessed(one.start, one.end) for one in reader.delivered]:
+            unsent.append(native.SettlePartition(*key, [], returned, 0))
+    await settle(call, session, unsent)  # if this fails, the locks expire
+
+
 def handlers() -> Handlers:
     """Return the handlers that use one broker's sessions."""
     sessions = Sessions()
     return {
-        kafka.ShareFetchRequest: partial(share_fetch, sessions, BatchCache()),
+        kafka.ShareFetchRequest: partial(share_fetch, sessions),
         kafka.ShareAcknowledgeRequest: partial(share_acknowledge, sessions),
     }

@@ -4,20 +4,18 @@ Batches without records, such as aborted ones, are finished instead of being sen
 that were redriven for another group.
 
 A batch can have twenty times the records of a lease. Such a batch is read and verified once, and is
-kept for a moment, so that each lease costs only its own records.
+cached, so that each lease costs only its own records.
 """
 
 from collections import deque
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.kafka.calls import Call
 from ringlog.broker.kafka.share.acks import unprocessed
-from ringlog.broker.runtime.interface import Runtime
+from ringlog.broker.replicas.batch_cache import Source, source_of
 from ringlog.broker.transactions.calls import spawn
 from ringlog.client.errors import BrokerError, error_from
 from ringlog.client.group.offset_ranges import merged
@@ -26,7 +24,7 @@ from ringlog.client.protocol.messages import FetchPartition, FetchRequest, Fetch
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import BatchHeader, iter_batches
 from ringlog.storage.records.codec import decode_records
-from ringlog.storage.records.cutting import IndexedBatch
+from ringlog.storage.records.cutting import IndexedBatch, batch_with
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
 from ringlog.storage.records.validation import QUICK_RECORDS
 from ringlog.storage.types import Buffer
@@ -38,42 +36,6 @@ RECORD_BYTES = 1 << 10
 """The assumed size of a record. A read that falls short is followed by another."""
 MIN_CUT_BYTES = 16 << 10
 """A smaller batch is sent whole, unless it has gaps."""
-CACHE_BYTES = 16 << 20
-CACHE_BATCHES = 64
-CACHE_MS = 2_000
-
-
-class _Source(NamedTuple):
-    """Whom a batch was read for, and from which log. A later leader may reuse its offsets."""
-
-    group_id: str
-    partition: PartitionKey
-    leader_epoch: int
-
-
-class BatchCache:
-    """A broker's partly delivered batches. All are dropped `CACHE_MS` after the first is added."""
-
-    def __init__(self) -> None:
-        self._newest_first: deque[tuple[_Source, IndexedBatch]] = deque(maxlen=CACHE_BATCHES)
-
-    def find(self, source: _Source, offset: int) -> IndexedBatch | None:
-        """Return the batch that covers an offset."""
-        for known, batch in self._newest_first:
-            if known == source and batch.header.base_offset <= offset < batch.header.next_offset:
-                return batch
-        return None
-
-    def add(self, source: _Source, batch: IndexedBatch, runtime: Runtime) -> None:
-        """Keep a batch in place of the oldest ones, unless it exceeds the whole cache."""
-        if batch.memory_bytes > CACHE_BYTES:
-            return
-        batches = self._newest_first
-        if not batches:
-            runtime.call_at(runtime.monotonic_ms() + CACHE_MS, batches.clear)
-        batches.appendleft((source, batch))
-        while sum(one.memory_bytes for _, one in batches) > CACHE_BYTES:
-            batches.pop()
 
 
 class Room:
@@ -94,11 +56,9 @@ class Room:
 class LeaseReader:
     """Turns one request's leases in one partition into batches."""
 
-    def __init__(
-        self, call: Call, cache: BatchCache, group_id: str, leases: list[Acquired]
-    ) -> None:
+    def __init__(self, call: Call, group_id: str, leases: list[Acquired]) -> None:
         self._call = call
-        self._cache = cache
+        self._cache = call.gateway.core.fetch.batches
         self._group_id = group_id
         self._key = (leases[0].topic_uuid, leases[0].partition)
         self._topic = leases[0].topic
@@ -122,13 +82,13 @@ class LeaseReader:
         """
         first = self.unread[0]
         partition = self._call.gateway.core.partitions.find(first.topic, *self._key)
-        source = _Source(self._group_id, self._key, partition.leader_epoch)
+        source = source_of(partition, self._group_id)
         # A fetch reports deleted records, and holds back while the outbound buffers are full.
         must_fetch = first.start < partition.first_offset or self._call.client.available_bytes <= 0
         before_bytes = self.size_bytes
         try:
-            if not must_fetch and (cached := self._cache.find(source, first.start)):
-                self._add_cut(cached, self._take_below(cached.header.next_offset), room)
+            if not must_fetch and (cached := batch_with(self._cache.batches(source), first.start)):
+                self._add_cut(source, cached, self._take_below(cached.header.next_offset), room)
                 return True
             data = memoryview(await spawn(self._fetch(room.left_bytes)))
             await self._add_fetched(source, data, room)
@@ -184,7 +144,7 @@ class LeaseReader:
         if topic := gateway.core.partitions.topics.get(self._topic):
             topic.bytes_out += size_bytes
 
-    async def _add_fetched(self, source: _Source, data: memoryview, room: Room) -> None:
+    async def _add_fetched(self, source: Source, data: memoryview, room: Room) -> None:
         for position, header in iter_batches(data):
             if leases := self._take_below(header.next_offset):
                 batch = data[position : position + header.size_bytes]
@@ -217,7 +177,7 @@ class LeaseReader:
 
     async def _add_stored(
         self,
-        source: _Source,
+        source: Source,
         batch: Buffer,
         header: BatchHeader,
         leases: list[Acquired],
@@ -229,11 +189,10 @@ class LeaseReader:
                 return
             is_worth_cutting = header.size_bytes >= MIN_CUT_BYTES or header.has_gaps
             if is_worth_cutting and not _cover(leases, header):
-                index = partial(IndexedBatch, batch, header, max_bytes=CACHE_BYTES // 2)
+                index = partial(IndexedBatch, batch, header, max_bytes=self._cache.max_batch_bytes)
                 is_slow = header.codec or header.record_count > QUICK_RECORDS
                 indexed = await self._call.on_worker(index) if is_slow else index()
-                self._add_cut(indexed, leases, room)
-                self._cache.add(source, indexed, self._call.gateway.context.runtime)
+                self._add_cut(source, indexed, leases, room)
                 return
         self._add(bytes(batch), header, leases, room)
 
@@ -243,7 +202,10 @@ class LeaseReader:
         records = await self._call.on_worker(partial(decode_records, batch))
         return only_group(header, records[0].headers) not in {None, self._group_id.encode()}
 
-    def _add_cut(self, batch: IndexedBatch, leases: list[Acquired], room: Room) -> None:
+    def _add_cut(
+        self, source: Source, batch: IndexedBatch, leases: list[Acquired], room: Room
+    ) -> None:
+        self._cache.note_cut(source, batch, sum(one.end - one.start for one in leases))
         if any(batch.count(one.start, one.end) for one in leases):
             cut = batch.cut([(one.start, one.end) for one in leases])
             self._add(cut, batch.header, leases, room)

@@ -7,9 +7,10 @@ that fetcher and filters out the records that were not requested.
   is taken back is requested again.
 - Requested offsets that no longer have a record are acked instead of delivered.
 - A partition with no pending ranges is fetched only to detect that it is readable again.
-- Read-ahead is limited to the number of pending records, plus the number already delivered in the
-  case of first deliveries. More may never be needed, and on a slow link it would delay the
-  coordinator's responses.
+- Only the pending ranges are fetched, several in one request.
+- While each lease continues the one before it, the reader also fetches ahead, so that the next
+  lease need not wait for its records. That is limited to a quarter of those earlier leases, which
+  bounds the waste when another member gets the records.
 """
 
 from bisect import bisect_left
@@ -25,6 +26,7 @@ from ringlog.client.fetch.partition_state import FetchState, FetchStatus
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.in_flight_blocks import PartitionDeliveries
 from ringlog.client.group.redelivery.key_order import Redelivery, within
+from ringlog.client.protocol.messages import MAX_FETCH_RANGES
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
@@ -33,6 +35,8 @@ KEY_LOOKUP = 0
 
 LARGE_GAP = 10_000
 """A larger gap is reported to the coordinator, which would otherwise lease it piece by piece."""
+
+LEASED_PER_READ_AHEAD = 4
 
 _offset = attrgetter("offset")
 
@@ -59,6 +63,19 @@ class RangeReader:
         self._deliveries = deliveries
         self._in_flight = held
         self._fetch_state: FetchState | None = None
+        self._streak = range(0)
+        """The latest leases that have followed each other without a hole."""
+        self._read_ahead = 0
+        """The number of offsets to fetch after `_streak`."""
+        self._fetched_end = 0
+        """The fetcher's `fetch_from` at the last step."""
+
+    def add_lease(self, lease: Redelivery) -> None:
+        """Queue a leased range after the pending ones."""
+        earlier = len(self._streak) if lease.start == self._streak.stop else 0
+        self._streak = range(lease.start - earlier, lease.end)
+        self._read_ahead = earlier // LEASED_PER_READ_AHEAD
+        self.add(lease)
 
     def add(self, one: Redelivery) -> None:
         """Queue a range after the pending ones."""
@@ -167,6 +184,7 @@ class RangeReader:
             start, end, attempt, _ = self.pending[0]
             first, last = (bisect_left(records, at, key=_offset) for at in (start, end))
             if first == len(records):
+                self._in_flight.request_step()  # the range may not have been requested yet
                 return first, []
             chosen = records[first:last]
             if attempt == KEY_LOOKUP:
@@ -206,6 +224,8 @@ class RangeReader:
             self._in_flight.discard_undecodable(record, why)
         if not self.pending:
             self.close_gate()
+        elif self._fetch_state is not None and not self._fetch_state.chunks:
+            self._in_flight.request_step()  # the next range may not have been requested yet
 
     def pass_gap(self, start: int, end: int, *, is_lost: bool) -> list[tuple[int, int]]:
         """Drop offsets without records from the pending ranges. Ack and return those to deliver."""
@@ -261,7 +281,9 @@ class RangeReader:
         self.is_unreadable = fetch_state is not None and fetch_state.is_unreadable(now_ms)
         if not self.pending:
             if fetch_state is not None:
+                self._note_fetched(fetch_state.fetch_from)
                 is_probed = self.is_unreadable and not fetch_state.has_non_retriable_error
+                fetch_state.wanted = [(fetch_state.fetch_from, fetch_state.fetch_from + 1)]
                 fetch_state.paused, fetch_state.is_gate_closed = (
                     self.is_suspended or not is_probed,
                     True,
@@ -290,9 +312,36 @@ class RangeReader:
         start = self.pending[0].start
         if not fetch_state.reaches(start) or start > fetch_state.fetch_from:
             fetcher.rewind(fetch_state, start)
-        flow = fetch_state.delivered if self.pending[0].attempt == 1 else 0
-        fetch_state.prefetch_until = start + 2 * self.count - 1 + flow
+        self._note_fetched(fetch_state.fetch_from)
+        fetch_state.wanted = self._wanted(fetch_state.fetch_from)
         fetch_state.paused = fetch_state.is_gate_closed = self.is_suspended
+
+    def _note_fetched(self, end: int) -> None:
+        """Start a new streak if a rewind or a full buffer has discarded what was read ahead."""
+        if end < self._fetched_end:
+            self._streak = range(self._streak.stop, self._streak.stop)
+            self._read_ahead = 0
+        self._fetched_end = end
+
+    def _wanted(self, fetch_from: int) -> list[tuple[int, int]]:
+        """Return the offsets to fetch: those of the pending ranges, for as long as they ascend.
+
+        If a request cannot name them all, its last range spans the rest. Dense ranges then cost
+        some bytes instead of many round trips.
+        """
+        wanted: list[tuple[int, int]] = []
+        start = end = self.pending[0].start
+        for one in self.pending:
+            if one.start < end:
+                break
+            if one.start > end and len(wanted) + 1 < MAX_FETCH_RANGES:
+                if end > fetch_from:
+                    wanted.append((start, end))
+                start = one.start
+            end = one.end
+        if end == self._streak.stop:
+            end += self._read_ahead
+        return [*wanted, (start, end)]
 
     def _skip_deleted(self, fetcher: Fetcher, fetch_state: FetchState) -> None:
         """Drop the part of the first pending range that retention has deleted."""

@@ -17,6 +17,7 @@ from tests.backup.workloads import WORKLOADS, between_reads, next_checkpoint, un
 from tests.property.combined import checks, steps
 from tests.property.combined.steps import Run, step
 from tests.property.combined.system import TOPIC, System, content_of
+from tests.tiering.conftest import rounds_until, rows
 
 STEPS = dict(steps.STEPS)
 """The weight of each step, including those that need no backup."""
@@ -123,8 +124,18 @@ def disaster(run):
         log.forget_compaction()
 
 
+def _offload(run):
+    """Move all records to the store. A compacted topic cannot be tiered."""
+    run.note("tiered")
+    run.system.admin.alter_topic(TOPIC, {"remote.storage.enable": "true", "local.retention.ms": 1})
+    broker = run.system.broker
+    rounds_until(broker, lambda: not any(row.size_bytes for row in rows(broker)))
+
+
 def finish(run):
-    """End the sequence on a restored broker."""
+    """End the sequence on a restored broker, which reads from the store if it can."""
     disaster(run)
+    if run.model.policy == "delete":
+        _offload(run)
     run.check()
     steps.finish(run)

@@ -29,7 +29,15 @@ STAYS_OPEN = {
 }
 """The steps that need no record behind the transaction."""
 
-MUST_WAIT = {"replay", "consume", "share_consume", "retention", "catch_up", "back_up"}
+MUST_WAIT = {
+    "replay",
+    "consume",
+    "share_consume",
+    "pool_consume",
+    "retention",
+    "catch_up",
+    "back_up",
+}
 """The steps that need them all. The transaction ends while they run."""
 
 

@@ -12,6 +12,7 @@ from random import Random
 from tests.fixtures.waiting import until
 from tests.property.combined import checks
 from tests.property.combined.model import GROUPS, Content, Letter, Model
+from tests.property.combined.pool import read_in_pool
 from tests.property.combined.share_consumer import SHARE_GROUP, read_shared
 from tests.property.combined.system import CODECS, COMPANION, TOPIC, System
 
@@ -262,6 +263,18 @@ def share_consume(run):
         log.positions[SHARE_GROUP] = log.end
 
 
+@step(weight=2)
+def pool_consume(run):
+    """Let a new shared group read everything. No record that was cut out may count as a gap."""
+    group = f"pool-{len(run.notes)}"
+    before = [copy(log) for log in run.model.logs]
+    acked = read_in_pool(run.system, group, [log.end for log in before], run.rng.random())
+    checks.check_logs(run.system, run.model)
+    for number, log in enumerate(run.model.logs):
+        own = [one for one in acked if one.partition == number]
+        checks.check_deliveries(log, before[number], group, own)
+
+
 @step(weight=3)
 def redrive(run):
     """Redrive a group's dead letters. A compacted topic takes only the latest record of a key."""
@@ -409,9 +422,10 @@ def restart(run):
 
 
 def finish(run):
-    """Compact, and give what is left to a replay, a new group and the groups that are behind."""
+    """Compact, and give what is left to a replay, new groups and the groups that are behind."""
     compact(run)
     replay(run)
+    pool_consume(run)
     behind = [
         one for one in run.groups if any(log.positions[one] < log.end for log in run.model.logs)
     ]

@@ -38,6 +38,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.records.range_cutter import RangeCutter
 from ringlog.storage.types import TopicPartition
 
 UUID = b"u" * 16
@@ -64,6 +65,8 @@ class Leader:
         """Partitions whose fetches fail with Busy."""
         self.damaged: set[tuple[int, int]] = set()
         """The (partition, base offset) of batches whose fetches fail with PartitionDamaged."""
+        self.cuts = True
+        """False for a broker before 0.8.0, which ignores the ranges of a fetch."""
 
     def append(self, partition: int, count: int, padding: int = 0) -> None:
         base = self.end[partition]
@@ -136,8 +139,14 @@ class Leader:
             data += batch
         if not data:
             return FetchResult(end, start, -1)
+        parts = ()
+        if row.ranges and self.cuts:
+            cutter = RangeCutter(row.ranges, [], max_bytes=limit, max_batch_bytes=1 << 24)
+            cut = cutter.from_read(data, is_quick=False)
+            data = cut.joined(data)
+            parts = tuple(cut.parts)
         frames.append(data)
-        return FetchResult(end, start, len(frames) - 1)
+        return FetchResult(end, start, len(frames) - 1, parts=parts)
 
     def list_offset(self, row: ListOffsetsPartition) -> ListOffsetsResult:
         start, end = self.start[row.partition], self.end[row.partition]

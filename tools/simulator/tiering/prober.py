@@ -1,7 +1,8 @@
 """A client that reads and searches at random places, and compares each answer with the model.
 
 - TS5: A fetch returns the committed batches at its offset, or a retriable error. It reports damage
-  only in an object that was damaged. No answer has a start above the first offset.
+  only in an object that was damaged. No answer has a start above the first offset. A fetch of a
+  range returns every committed record from its start to the end of the response.
 - TS6: A search by time finds the first matching record that is not deleted.
 """
 
@@ -12,6 +13,7 @@ from ringlog.client.errors import OffsetOutOfRange, PartitionDamaged, error_from
 from ringlog.client.network.partition_read import partition_read
 from ringlog.client.network.requests import AtLeader, Request, Response, Route
 from ringlog.client.protocol import messages as m
+from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import decode_records
 from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.tiering.model import PartitionModel, split_batches
@@ -48,6 +50,8 @@ class Prober:
         offset = self._rng.randrange(max(0, model.first - 2), model.end)
         is_remote = model.first <= offset < model.local_start
         where = m.FetchPartition(TOPIC, b"", number, offset, self._rng.choice((1, 2_000)))
+        if offset % 2:
+            where.ranges = ((offset, offset + 1 + offset % 5),)
         response = await self._send(*partition_read(where))
         if not isinstance(response.body, m.FetchResponse):
             return
@@ -63,9 +67,21 @@ class Prober:
         if not batches and is_remote and offset < result.high_watermark:
             raise Violation("TS5", f"{place}: the fetch has neither records nor an error")
         expected = [batch for batch, one in model.batches.items() if one.next_offset > offset]
-        if batches != expected[: len(batches)]:
+        if result.parts:
+            self._check_part(place, offset, batches, expected)
+            self._counts["remote cut"] += is_remote and batches[0] != expected[0]
+        elif batches != expected[: len(batches)]:
             raise Violation("TS5", f"{place}: the fetch has other batches than were committed")
         self._counts["remote fetch"] += is_remote
+
+    def _check_part(self, place: str, start: int, part: list[bytes], stored: list[bytes]) -> None:
+        offsets = range(start, read_header(part[-1]).next_offset)
+        found, expected = (
+            [one for batch in batches for one in decode_records(batch) if one.offset in offsets]
+            for batches in (part, stored[: len(part) + 1])
+        )
+        if not offsets or found != expected:
+            raise Violation("TS5", f"{place}: the range has other records than were committed")
 
     def _check_error(self, place: str, error: Exception) -> None:
         self._counts[f"fetch {type(error).__name__}"] += 1

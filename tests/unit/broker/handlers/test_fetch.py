@@ -360,7 +360,7 @@ def test_fetch_gets_no_records_when_the_outbound_buffers_are_full(
 
 
 def test_expensive_fetches_that_wake_together_do_not_starve_the_event_loop(bench: Bench) -> None:
-    handler = bench.core._fetch
+    handler = bench.core.fetch
     began_ms = bench.clock_ms
 
     def attempt() -> None:

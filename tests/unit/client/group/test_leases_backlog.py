@@ -209,3 +209,44 @@ def test_no_lease_is_returned_while_a_deserializer_runs() -> None:
     client.prefetched.is_taking = False
     world.run(INACTIVE_MS)
     assert leased(client) == []
+
+
+@pytest.mark.parametrize(
+    ("is_full", "waits", "running", "poll_size", "interval_ms", "wanted"),
+    [
+        pytest.param(True, True, 0, 0, 80, 80, id="limited by leases"),
+        pytest.param(False, True, 0, 0, 80, 10, id="short queue"),
+        pytest.param(True, False, 0, 0, 80, 10, id="busy"),
+        pytest.param(True, True, 10, 0, 80, 10, id="many slow handlers"),
+        pytest.param(True, True, 0, 4, 80, 10, id="small polls"),
+        pytest.param(True, True, 0, 0, 900, 10, id="bursts"),
+    ],
+)
+def test_target_is_raised_only_if_leases_limit_the_application(
+    is_full, waits, running, poll_size, interval_ms, wanted
+):
+    backlog = LeaseBacklog()
+    backlog.poll_size = poll_size
+    backlog.note_response(10, 0, is_full=True)
+    backlog.leased(10)
+    backlog.update(0, 1)
+    for _ in range(running):
+        backlog.prefetched.begin_batch([object()], 1)
+    if waits:
+        backlog.note_request()
+    backlog.update(0, 2)
+    backlog.note_response(10, interval_ms, is_full=is_full)
+    assert backlog.wanted == wanted
+    backlog.update(0, interval_ms + PERIOD_MS)
+    assert backlog.wanted == 10
+
+
+def test_raised_target_is_at_most_one_second_of_work():
+    backlog = LeaseBacklog()
+    backlog.note_response(10, 0, is_full=True)
+    backlog.leased(10)
+    backlog.update(0, 0)
+    backlog.note_request()
+    backlog.update(0, 400)
+    backlog.note_response(10, 480, is_full=True)
+    assert backlog.wanted == 25

@@ -2,6 +2,7 @@
 
 import contextlib
 import random
+from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -219,22 +220,44 @@ def test_third_delivery_needs_no_refetch_or_decoding_of_skipped_batches(
     assert decode.call_count == 3
 
 
-@pytest.mark.parametrize(("count", "fetches"), [(1, 1), (2, 1), (50, 2)])
-def test_reads_ahead_only_for_long_ranges_and_one_batch_for_one_record(
-    count: int, fetches: int
-) -> None:
+def test_scattered_ranges_share_a_fetch_that_has_no_other_records():
     world = World()
-    world.want((5, 5 + count, 2))
-    assert world.take(0) == []
-    assert world.fetches == fetches
-    assert (world.fetcher.states[ZERO].fetch_from == 10) == (count == 1)
+    world.want((2, 3, 2), (5, 7, 2), (19, 22, 2))
+    assert [offset for offset, _ in world.take()] == [2, 5, 6, 19, 20, 21]
+    assert (world.fetches, world.fetcher.counts["records_fetched"]) == (1, 6)
 
 
-@pytest.mark.parametrize("attempt", [1, 2])
-def test_reads_ahead_for_a_stream_of_leases_but_not_for_retries(attempt: int) -> None:
+def test_older_broker_is_asked_for_one_batch_if_one_record_is_wanted():
     world = World()
-    world.want((0, 9, 1))
-    world.take()
-    world.want((99, 100, attempt))
-    world.take(0)
-    assert (world.fetcher.states[ZERO].prefetch_until > 100) == (attempt == 1)
+    world.leader.cuts = False
+    world.want((5, 6, 2))
+    assert world.take() == [(5, 2)]
+    assert world.fetcher.states[ZERO].fetch_from == 10
+
+
+@pytest.mark.parametrize(("starts", "fetched"), [((0, 8, 16), 24 + 4), ((0, 9, 18), 24)])
+def test_reads_ahead_only_while_leases_continue_each_other(starts, fetched):
+    world = World()
+    for start in starts:
+        world.reading.add_lease(Redelivery(start, start + 8, 1))
+        assert len(world.take()) == 8
+    assert world.fetcher.counts["records_fetched"] == fetched
+
+
+@pytest.mark.parametrize("cuts", [True, False])
+@pytest.mark.parametrize("seed", range(10))
+def test_records_that_were_cut_out_are_delivered_when_they_are_wanted_later(seed, cuts):
+    rng = random.Random(seed)
+    world = World()
+    world.leader.cuts = cuts
+    edges = [0, *sorted(rng.sample(range(1, 100), 40)), 100]
+    found = []
+    for start, end in rng.sample(list(pairwise(edges)), 41):
+        add = rng.choice([world.reading.add_lease, world.reading.add_first])
+        add(Redelivery(start, end, 1))
+        if rng.random() < 0.5:
+            found += world.take(rng.randrange(6))
+    while more := world.take():
+        found += more
+    assert sorted(offset for offset, _ in found) == list(range(100))
+    assert not world.deliveries.has_pending_acks
