@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.tools.bench import plot
 from ringlog.tools.bench.comparison import Comparison
-from ringlog.tools.bench.jobs import handlers, waiting
+from ringlog.tools.bench.jobs import handlers, pools, waiting
 from ringlog.tools.bench.peers import brokers, entrant, records, steady
 from ringlog.tools.bench.scenarios import (
     consume,
@@ -74,6 +74,13 @@ def test_handlers_benchmark_has_every_way_of_processing(tmp_path):
     found = handlers.measure(tmp_path, records=500, logs=None, runs=1)
     names = [side.name for side in found["handlers"].sides]
     assert names == ["run", "run, 8 threads", "run_batches", "poll and ack"]
+
+
+def test_pools_benchmark_measures_both_pools_with_and_without_lz4(tmp_path, monkeypatch):
+    monkeypatch.setattr(pools, "POOLS", (1, 3))
+    rows = pools.measure(tmp_path, records=10).rows
+    assert len(rows) == 4
+    assert all(row["downloaded_bytes"] > 1_000 and row["broker_cpu_us"] for row in rows.values())
 
 
 def test_waiting_benchmark_measures_each_case_in_each_way(tmp_path):

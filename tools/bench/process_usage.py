@@ -42,6 +42,12 @@ def peak_rss_bytes(pid: int) -> int:
     return 1024 * int(status.partition("VmHWM:")[2].split()[0])
 
 
+def read_bytes_of(pid: int) -> int:
+    """Return the bytes that a process has read from files, whether or not they were cached."""
+    counters = (_PROC / str(pid) / "io").read_text()
+    return int(counters.partition("rchar:")[2].split()[0])
+
+
 def open_files_of(pid: int) -> int:
     """Count a process's open file descriptors. Raises OSError if they cannot be listed."""
     return sum(1 for _ in (_PROC / str(pid) / "fd").iterdir())

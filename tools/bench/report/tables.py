@@ -301,6 +301,7 @@ _TABLES: dict[str, Callable[[Result], Iterator[Table | str]]] = {
     "reads": _reads,
     "backlogs": _relative("Speed relative to large batches", group="A group", replay="Replay"),
     "delivery": lambda found: iter([_own_grid(found["cpu"])]),
+    "pools": lambda found: iter([_own_grid(found["pools"])]),
     "values": _values,
     "idle": _idle,
     "start": _start,

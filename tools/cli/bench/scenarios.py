@@ -11,7 +11,15 @@ from click.core import ParameterSource
 from ringlog import speedups
 from ringlog._extras import install_packages_command
 from ringlog.client.runtime.units import SIZE
-from ringlog.tools.bench.jobs import backlogs, handlers, history_age, listing, tiering, waiting
+from ringlog.tools.bench.jobs import (
+    backlogs,
+    handlers,
+    history_age,
+    listing,
+    pools,
+    tiering,
+    waiting,
+)
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
@@ -163,6 +171,15 @@ def _reads(data_dir: Path | None, **sizes: int) -> Outcome:
 def _backlogs(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure a group and a replay on large batches, small batches and a compacted topic."""
     return of_comparisons(backlogs.measure(data_dir, **sizes))
+
+
+@scenario("pools", shared.records(400))
+def _pools(data_dir: Path | None, records: int) -> Outcome:
+    """Measure a job's bytes and broker CPU in shared mode, with 1 and 32 workers.
+
+    `--records` is the number of jobs for each worker.
+    """
+    return of_grids({"pools": pools.measure(data_dir, records=records)})
 
 
 @scenario("replay", shared.records(1_000_000), shared.batch_records, *shared.RATES)
