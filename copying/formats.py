@@ -151,6 +151,14 @@ class Copy(msgspec.Struct, frozen=True):
     """The last of those that was not made from the number before it."""
     placeholders: dict[str, tuple[int, str]] = {}
     """The spans that stand in for those of a lost catalogue, with its number and checksum."""
+    earlier_sources: dict[str, tuple[tuple[int, str], ...]] = {}
+    """What those waited for before the store went back again. Release 0.7.0 drops this."""
+
+    def sources_of(self, span_name: str) -> tuple[tuple[int, str], ...]:
+        """Return the lost catalogues that can each fill a placeholder, the newest first."""
+        if span_name not in self.placeholders:
+            return ()
+        return (self.placeholders[span_name], *self.earlier_sources.get(span_name, ()))
 
     @property
     def first_checkpoint(self) -> int:

@@ -210,10 +210,12 @@ class BackupAgent:
         self._pause()
         self._archive.add_checkpoint(checkpoint)
         # If a share was unmounted during the round, the checkpoint is on the local disk.
-        # Then the previous one is missing or, once the share is back, the new one.
-        for number in (previous, checkpoint.number):
-            if number and not self._archive.has_checkpoint(number):
-                raise StoreFailed(f"checkpoint {number} has disappeared from the store")
+        # Then the previous one is missing or, once the share is back, the new one. Their numbers
+        # prove nothing, because the mount point may have attempts from earlier unmounts.
+        self._writer.check_mounted()
+        if previous != self._last.number and not self._archive.has_checkpoint(previous):
+            raise StoreFailed(f"checkpoint {previous} has disappeared from the store")
+        self._archive.check_mounted(checkpoint)
         self._remember(
             replace(self._record, checkpoint=checkpoint.number, complete_ms=checkpoint.complete_ms)
         )

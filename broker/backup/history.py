@@ -219,7 +219,13 @@ class HistoryUpload(Upload):
         super().finish(ticket, may_use_pages)
         copy = self.copy
         left = self._tree.listed(copy.spans, copy.placeholders)
-        copy = replace(copy, placeholders={name: copy.placeholders[name] for name in sorted(left)})
+        copy = replace(
+            copy,
+            placeholders={name: copy.placeholders[name] for name in sorted(left)},
+            earlier_sources={
+                name: one for name, one in copy.earlier_sources.items() if name in left
+            },
+        )
         if self._stored is None or _contents(copy) != _contents(self._stored):
             copy = lineage.successor(copy, self._writer.id)
             self._catalogues.add(copy)

@@ -138,13 +138,17 @@ class Recovery:
         # What the disks still have gets a span of its own, so that it waits for no operator.
         spans += (*self._fill(covered, local_starts), *self._fill(covered, ends))
         source = (record.catalogue, record.checksum)
+        # `found` may be from the middle of an earlier recovery. If that has ended since, what its
+        # placeholders wait for has expired, and only the registry's catalogue has their records.
+        waiting = [*(one.name for one in self._placeholders), *found.placeholders]
         copy = replace(
             found,
             generation=record.generation or found.generation,
             partitions=tuple(PartitionCopy(start=starts[n], end=end) for n, end in ends.items()),
             spans=spans,
             is_only_copy=found.is_only_copy or record.stage == "active" or starts != local_starts,
-            placeholders={one.name: source for one in self._placeholders} | found.placeholders,
+            placeholders=dict.fromkeys(waiting, source),
+            earlier_sources={name: found.sources_of(name) for name in found.placeholders},
         )
         return self._repair.cut_off(lineage.forked(copy, record, highest))
 

@@ -163,10 +163,11 @@ class Repair:
             state.add_damage(key, str(error).removeprefix(f"{key}: "), self._now_ms)
         objects = tuple(self._damage)
         if span.name in copy.placeholders:
-            absent = (source for source, found in self._awaited.items() if found is None)
-            catalogue = self._catalogues(copy).key(next(absent, copy.placeholders[span.name])[0])
+            absent = [source for source, found in self._awaited.items() if found is None]
+            sources = absent or copy.sources_of(span.name)
+            catalogues = tuple(self._catalogues(copy).key(number) for number, _ in sources)
             # The pack of a span without bytes has never existed, so nobody can put it back.
-            objects = (catalogue, *objects) if span.size_bytes else (catalogue,)
+            objects = (*catalogues, *objects) if span.size_bytes else catalogues
         loss = HistoryLoss(span.name, self._topic.name, tuple(lost), objects)
         return lost if self._is_accepted(loss) else None
 
@@ -350,10 +351,7 @@ class Repair:
         self, copy: Copy, span_name: str, number: int, hole: range
     ) -> Iterator[tuple[int, bytes | range]]:
         """Do as `_pieces` for a hole in a span, if it waits for a catalogue that is back."""
-        source = copy.placeholders.get(span_name)
-        if source is not None and source not in self._awaited:
-            self._awaited[source] = self._catalogues(copy).find(*source)
-        if source is None or (found := self._awaited[source]) is None:
+        if (found := self._returned_catalogue(copy, span_name)) is None:
             yield number, hole
             return
         history = PartitionHistory(self._reader, self._topic.topic_uuid, found, number)
@@ -369,6 +367,14 @@ class Repair:
             else:
                 self._may_go_on(len(data))
                 yield number, data
+
+    def _returned_catalogue(self, copy: Copy, span_name: str) -> Copy | None:
+        for source in copy.sources_of(span_name):
+            if source not in self._awaited:
+                self._awaited[source] = self._catalogues(copy).find(*source)
+            if self._awaited[source] is not None:
+                return self._awaited[source]
+        return None
 
     def _fill(self, number: int, hole: range, lost: list[_Hole]) -> Iterator[Buffer]:
         """Yield batches for a hole. New damage makes the leader's read fail, and leaves no gap."""

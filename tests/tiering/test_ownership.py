@@ -213,6 +213,26 @@ def test_a_store_that_went_back_twice_is_healed_by_both_lost_catalogues(site, re
         assert contents(broker) == before
 
 
+@pytest.mark.parametrize("returns", ["healed", "newer"])
+def test_a_store_goes_back_to_the_middle_of_a_recovery(site, records, returns):
+    before = go_back(site, {"local.retention.bytes": "20000"})
+    with start(site) as broker:
+        assert reset(site, broker)[0] == 3
+        awaited = ask(broker.address).losses[0].objects[0]
+    middle = shutil.copytree(site.store, site.folder / "middle")
+    put_back(site, "newer")
+    with start(site, backup_retention_ms=1000) as broker:
+        rounds_until(broker, lambda: not any(site.store.glob(f"{awaited}*")))
+    site.store.rename(site.folder / "healed")
+    middle.rename(site.store)
+    with start(site) as broker:
+        assert reset(site, broker)[0] == 3
+        put_back(site, returns)
+        rounds_until(broker, lambda: not ask(broker.address).losses)
+        assert not site.now(broker)["problems"]
+        assert contents(broker) == before
+
+
 @pytest.mark.parametrize("is_noticed", [False, True])
 def test_an_older_store_has_a_corrupt_pack_that_the_newer_one_had_repaired(site, is_noticed):
     with start(site) as broker:

@@ -96,6 +96,18 @@ def test_a_checkpoint_in_the_mount_point_does_not_stop_the_backup(site, monkeypa
         assert ask(broker.address).checkpoint <= site.checkpoints()[-1].number
 
 
+def test_unmounts_during_two_consecutive_checkpoints_do_not_stop_the_backup(site):
+    with start(site) as broker:
+        site.now(broker)
+        for _ in range(2):
+            with pytest.MonkeyPatch.context() as patch:
+                to_come = unmount_once(site, patch, from_write="/checkpoints/", until_write="never")
+                reported = site.now(broker)["checkpoint"]
+            assert not to_come
+            assert reported <= site.checkpoints()[-1].number
+        assert not site.now(broker)["problems"]
+
+
 def test_packs_without_their_catalogue_let_no_segment_go(site):
     with start(site) as broker:
         create(broker, partitions=1, local_retention_bytes=50_000)
