@@ -53,9 +53,11 @@ class _Progress(NamedTuple):
     key: Key
     finished: RedrivenOffsets
     is_redrive: bool
-    is_idle: bool = False
+    is_unread: bool = False
     """True if it has an offset but no subscriber. The coordinator then does not count losses."""
     is_shared: bool = False
+    is_idle: bool = False
+    """True for an idle group, of which only the losses are reported."""
 
 
 class _Oldest(NamedTuple):
@@ -99,8 +101,10 @@ class GroupSampler:
                 add("dead_letters_pending", row.labels, unfinished)
                 continue
             start = max(row.finished.committed, found.log_start)
-            if row.is_idle:
+            if row.is_unread:
                 add("group_lost_records_total", row.labels, row.finished.count_pending(0, start))
+            if row.is_idle:
+                continue
             add("group_lag_records", row.labels, max(0, found.high_watermark - start))
             add("group_unacked_records", row.labels, unfinished)
             if unfinished:
@@ -134,10 +138,16 @@ class GroupSampler:
                     yield from _redrive_progress(dlq, coordinator.groups.get(dlq.redrive_group))
             yield None
         for coordinator in coordinators.values():
+            # Listed first, so that a group that becomes idle during the scan is not counted twice.
+            idle = [one for one in coordinator.groups.idle() if one not in redrive_groups]
             for group_id in coordinator.groups.unpacked():
                 is_shown = not (group_id in redrive_groups or coordinator.groups.is_idle(group_id))
                 if is_shown and (group := coordinator.groups.get(group_id)) is not None:
                     yield from _group_progress(coordinator, group_id, group, add)
+                yield None
+            # By default, retention reaches a group's records just when the group becomes idle.
+            for group_id in idle[-max(1, MAX_SERIES_PER_METRIC // len(coordinators)) :]:
+                yield from _idle_progress(coordinator, group_id, add)
                 yield None
 
     def _look_up_ends(
@@ -279,7 +289,7 @@ def _group_progress(
             add("group_retrying_records", labels, retrying)
             add("group_lost_records_total", labels, ledger.lost)
             add("dead_letters_total", labels, ledger.parked)
-            is_idle = ledger.has_offset and name not in subscribed
+            is_unread = ledger.has_offset and name not in subscribed
             is_shared = group.settings.group_mode == "shared"
             yield _Progress(
                 labels,
@@ -287,8 +297,29 @@ def _group_progress(
                 key,
                 _finished(ledger),
                 is_redrive=False,
-                is_idle=is_idle,
+                is_unread=is_unread,
                 is_shared=is_shared,
+            )
+
+
+def _idle_progress(
+    coordinator: CoordinatorContext, group_id: str, add: Callable[[str, _Labels, int], None]
+) -> Iterator[_Progress]:
+    """Do as `_group_progress` for the losses of an idle group, which stays packed."""
+    groups = coordinator.groups
+    group = groups.outline(group_id)
+    if group is None or not groups.is_idle(group_id):
+        return
+    topics = coordinator.topics()
+    lost = groups.lost(group_id)
+    for key, row in groups.finished(group_id).items():
+        name = group.topics.get(key[0], "")
+        if name in topics and topics[name].topic_uuid == key[0]:
+            labels = (group_id, name)
+            add("group_lost_records_total", labels, lost[key])
+            finished = RedrivenOffsets(row.committed, row.settled)
+            yield _Progress(
+                labels, name, key, finished, is_redrive=False, is_unread=True, is_idle=True
             )
 
 

@@ -47,7 +47,10 @@ def holdings(cluster, zookeeper, store):
         held["memory KiB"] += _proc_value(broker, "status", "RssAnon")
         held["threads"] += _proc_value(broker, "status", "Threads")
         held["descriptors"] += len(list(Path(f"/proc/{broker.pid}/fd").iterdir()))
-        held["groups in metrics"] += len(Scrape(metrics_address(broker)).label_values("group"))
+        samples = Scrape(metrics_address(broker)).samples
+        lasting = "ringlog_group_lost_records_total"  # idle groups keep it, up to a limit
+        groups = {one.labels.get("group") for one in samples if one.name != lasting}
+        held["groups in metrics"] += len(groups - {None})
         for folder in filter(Path.is_dir, broker.data.iterdir()):
             sizes = _file_sizes(folder)
             topic = folder.name.rpartition("-")[0]

@@ -6,6 +6,7 @@ import time
 import pytest
 from aiokafka import AIOKafkaProducer
 
+from ringlog.broker.groups.service import GroupService
 from ringlog.broker.metrics import groups
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidTimestamp, TopicExists
 from tests.fixtures import replicated_cluster as replicated
@@ -199,6 +200,30 @@ def test_records_deleted_before_an_idle_group_read_them_count_as_lost(broker, li
         admin.delete_records("orders", 0, 4)
     scrape = scrape_when(listener, "group_lost_records_total", 3, **BILLING)
     assert scrape("group_lag_records", **BILLING) == 2
+
+
+@pytest.mark.parametrize("is_packed", [False, True])
+def test_a_group_keeps_only_its_losses_after_seven_days(tmp_path, monkeypatch, is_packed):
+    idle_before_ms = 0
+    monkeypatch.setattr(GroupService, "_idle_before_ms", lambda _: idle_before_ms)
+    if is_packed:
+        monkeypatch.setattr("ringlog.broker.groups.expiry.EXPIRY_INTERVAL_MS", 10)
+        monkeypatch.setattr("ringlog.broker.groups.coordinator.IN_USE_MS", 0)
+    with (
+        InProcessBroker(tmp_path, metrics_listen="127.0.0.1:0") as broker,
+        Admin(broker.address) as admin,
+    ):
+        listener = broker.server.metrics_endpoint
+        make_topic(broker.address, "orders", records=6)
+        with member(broker) as consumer:
+            read(consumer, 6)
+            admin.delete_records("orders", 0, 1)
+            scrape_when(listener, "group_lost_records_total", 1, **BILLING)
+        idle_before_ms = 2**62
+        for count in (1, 3, 5):
+            admin.delete_records("orders", 0, count)
+            scrape = scrape_when(listener, "group_lost_records_total", count, **BILLING)
+            assert scrape("group_lag_records", **BILLING) is None
 
 
 def test_series_limit_keeps_the_groups_with_most_lag(broker, listener, monkeypatch):

@@ -279,6 +279,12 @@ class Groups:
         group = self._groups.get(group_id) or self._packed.get(group_id)
         return {} if group is None else group.finished()
 
+    def lost(self, group_id: str) -> Mapping[PartitionKey, int]:
+        """Return `Ledger.lost` for each partition of an existing group, without unpacking it."""
+        if group_id in self._packed:
+            return self._packed[group_id].lost()
+        return {key: ledger.lost for key, ledger in self._groups[group_id].ledgers.items()}
+
     def is_idle(self, group_id: str) -> bool:
         """Return True if the group exists and has had no members for a long time."""
         group = self._groups.get(group_id) or self._packed.get(group_id)

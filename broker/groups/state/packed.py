@@ -64,6 +64,11 @@ class PackedGroup(msgspec.Struct, frozen=True, gc=False):
         """Return the progress in each partition that has an offset. Do not modify it."""
         return _finished(self.ledgers)
 
+    def lost(self) -> Mapping[PartitionKey, int]:
+        """Return `Ledger.lost` for each partition."""
+        ledgers = (one for one in decode_commands(self.ledgers) if isinstance(one, LedgerRestored))
+        return {(one.topic_uuid, one.partition): one.lost for one in ledgers}
+
 
 def pack(snapshot: Sequence[Command], idle_before_ms: int) -> PackedGroup | None:
     """Pack a group's snapshot. Return None if the group is not idle, or has work in progress."""
