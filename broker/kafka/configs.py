@@ -36,7 +36,7 @@ from ringlog.broker.kafka.messages import admin as kafka
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol import messages as native
 from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.client.protocol.owned_topics import DEAD_LETTER_OWNER, owner_of
+from ringlog.client.protocol.owned_topics import COPIED_DEAD_LETTERS, DEAD_LETTER_OWNER, owner_of
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.features import topic_feature, version_and_level
 from ringlog.registry.model import TopicInfo
@@ -140,6 +140,8 @@ async def describe_configs(
                 entries = topic_entries(topic, documented=request.include_documentation)
                 if DEAD_LETTER_OWNER in (resource.configuration_keys or ()):
                     entries.append(_owner_entry(call, topic))
+                if COPIED_DEAD_LETTERS in (resource.configuration_keys or ()):
+                    entries.append(_original_entry(topic))
             else:
                 entries = await describe_resource(call, kind, name)
         if keys := resource.configuration_keys:
@@ -158,6 +160,12 @@ def _owner_entry(call: Call, topic: TopicInfo) -> _Entry:
     source = call.gateway.topic_by_uuid(bytes.fromhex(owner.uuid_hex))
     value = f"{source.name if source else owner.topic}:{owner.group_id}" if owner.group_id else ""
     return _Entry(DEAD_LETTER_OWNER, value, read_only=True, config_source=DEFAULT)
+
+
+def _original_entry(topic: TopicInfo) -> _Entry:
+    """Tell an import whether a topic is a renamed copy of dead letters."""
+    value = topic.config.get(COPIED_DEAD_LETTERS, "")
+    return _Entry(COPIED_DEAD_LETTERS, value, read_only=True, config_source=DEFAULT)
 
 
 def _synonym(entry: _Entry) -> kafka.DescribeConfigsSynonym:

@@ -15,13 +15,18 @@ from ringlog.client.errors import InvalidGroup
 from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.mirror import GroupProgress
-from ringlog.client.protocol.owned_topics import DEAD_LETTER_OWNER, DEAD_LETTER_SUFFIX
+from ringlog.client.protocol.owned_topics import (
+    COPIED_DEAD_LETTERS,
+    DEAD_LETTER_OWNER,
+    DEAD_LETTER_SUFFIX,
+)
 from ringlog.copying.target import Chunk, Key
 from ringlog.registry.model import is_internal_name
 from ringlog.services.imports.kafka_batches import committed_chunk
 from ringlog.services.imports.kafka_connection import KafkaConnection, check
 from ringlog.services.imports.kafka_settings import SourceSetting
 from ringlog.services.imports.kafka_share_offsets import ShareOffsetsRequest
+from ringlog.storage.shell import shell_command
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # about how it loads its schemas
@@ -127,21 +132,39 @@ class KafkaSource:
 
     def _dead_letter_owners(self, names: list[str]) -> dict[str, tuple[str, str]]:
         """Ask a ringlog source for the topic and the group of each dead-letter topic."""
-        resources = [(_TOPIC, name, [DEAD_LETTER_OWNER]) for name in names]
+        resources = [(_TOPIC, name, [DEAD_LETTER_OWNER, COPIED_DEAD_LETTERS]) for name in names]
         request = DescribeConfigsRequest(resources=resources, min_version=1)
         owners = {}
         for row in self.connection.send([(None, request)])[0].results if resources else ():
             name = row.resource_name
             check(row.error_code, f"the owner of topic {name!r}")
-            if row.configs and row.configs[0].value:
-                source, _, group_id = row.configs[0].value.partition(":")
+            values = {one.name: one.value for one in row.configs}
+            if owner := values.get(DEAD_LETTER_OWNER):
+                source, _, group_id = owner.partition(":")
                 owners[name] = (source, group_id)
             elif not row.configs and name.endswith(DEAD_LETTER_SUFFIX):
                 self._warn(
                     f"{name!r} becomes an ordinary topic, which every user with a rule for that "
                     "name can read: the source is older than 0.6.0"
                 )
+            else:
+                self._warn_of_protection(name, values.get(COPIED_DEAD_LETTERS))
         return owners
+
+    def _warn_of_protection(self, name: str, original: str | None) -> None:
+        """Warn about a copy of dead letters. A source before 0.8.0 does not name its original."""
+        effect = "becomes an ordinary topic, which every user with a rule for that name can read"
+        if original:
+            setting = f"{COPIED_DEAD_LETTERS}={original}"
+            self._warn(
+                f"{name!r} is a protected copy of dead letters, and {effect}; to protect it, run "
+                + shell_command("ringlog topic alter", name, config=setting)
+            )
+        elif original is None and DEAD_LETTER_SUFFIX in name:
+            self._warn(
+                f"{name!r} {effect}: the source is older than 0.8.0, and does not tell whether "
+                f"{COPIED_DEAD_LETTERS} protects it"
+            )
 
     def has(self, key: Key) -> bool:
         """Return False if the partition has been found to be deleted."""

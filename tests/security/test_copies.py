@@ -151,6 +151,21 @@ def test_an_import_that_may_not_read_the_group_warns(source, site, monkeypatch):
         assert admin.describe_topic("kept.g.dlq").partitions[0].log_end == 1
 
 
+def test_an_import_warns_that_a_copy_of_dead_letters_loses_its_protection(source, target, site):
+    name = "kept.g.dlq.old"
+    site.restore(source, "--topics", "kept.g.dlq", "--suffix", ".old")
+    try:
+        before = readers(source, source.users, [name])
+        text = import_topics(site, source, target, name)
+    finally:
+        with source.admin() as admin:
+            admin.delete_topic(name)
+    assert readers(target, source.users, [name]) > before
+    hint = re.search(r"to protect it, run ringlog (topic alter \S+ --config \S+)", text)[1]
+    assert site.run(*hint.split(), "-b", target.address)[0] == 0
+    assert readers(target, source.users, [name]) == before
+
+
 def test_a_restore_denies_before_the_records_and_allows_after_them(site, monkeypatch):
     with site.source(SecuredBroker) as old, old.admin() as admin:
         admin.create_topic("wages")
