@@ -36,12 +36,23 @@ class GroupListing(msgspec.Struct, frozen=True):
     """The topics that the group reads."""
     is_idle: bool = False
     """Whether it has had no members for seven days, or for `group_offsets_retention_ms`."""
+    protocol: str = ""
+    """That of its present or last members: `native`, or Kafka's `classic`, `consumer` or `share`.
+
+    It is empty if the group has had no member on this cluster, or the broker is older than 0.8.0.
+    """
 
     @classmethod
     def of(cls, row: GroupRow) -> Self:
         """Convert from the wire message."""
         return cls(
-            row.group_id, row.state, row.group_mode, row.members, tuple(row.topics), row.is_idle
+            row.group_id,
+            row.state,
+            row.group_mode,
+            row.members,
+            tuple(row.topics),
+            row.is_idle,
+            row.protocol,
         )
 
 

@@ -42,7 +42,7 @@ from ringlog.broker.groups.state.lease_policy import (
     isolation_batch,
     start_isolation_batch,
 )
-from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.ledger import Ledger, max_unsettled_of
 from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
@@ -97,6 +97,7 @@ class AckHandler:
         self._truncation = truncation
         self.group_id = heartbeats.group_id
         self.group = heartbeats.group
+        self._max_unsettled = max_unsettled_of(self.group_id)
         self._pending: list[_PendingAck] = []
         self._batch_sizer = heartbeats.batch_sizer
         self._locks = ShareLocks(context.runtime, self.group, self._expire)
@@ -200,7 +201,9 @@ class AckHandler:
                     "ringlog cluster status",
                 )
         except BrokerError as error:
-            return SettleResult(ledger.committed, [], [], ledger.is_full(), error.info())
+            return SettleResult(
+                ledger.committed, [], [], ledger.is_full(self._max_unsettled), error.info()
+            )
         return self._result(ledger, request.member_id, row)
 
     def _update_locks(
@@ -259,7 +262,13 @@ class AckHandler:
         alone_end = ranges[-1][1] if ranges and ranges[0][0] == row.alone else NO_OFFSET
         keeps_care = row.alone == END_ISOLATION and bool(isolating_ledgers(self.group, member_id))
         return SettleResult(
-            ledger.committed, retries, parking, ledger.is_full(), None, alone_end, keeps_care
+            ledger.committed,
+            retries,
+            parking,
+            ledger.is_full(self._max_unsettled),
+            None,
+            alone_end,
+            keeps_care,
         )
 
     def _check_holder(
@@ -400,7 +409,9 @@ class AckHandler:
         return self.group.settings.group_mode == "shared"
 
     def _ack_context(self) -> AckContext:
-        return AckContext(self.group.settings, self._context.log.now_ms(), self._context.rng)
+        return AckContext(
+            self.group.settings, self._context.log.now_ms(), self._context.rng, self._max_unsettled
+        )
 
     def _change(self, commands: Iterable[Command]) -> None:
         rows = list(commands)

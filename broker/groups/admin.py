@@ -21,7 +21,7 @@ from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered
 from ringlog.broker.groups.state.group import Group, Groups
-from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.ledger import Ledger, max_unsettled_of
 from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import altered
 from ringlog.client.errors import (
@@ -109,9 +109,16 @@ def list_groups(groups: Groups, heartbeats_of: HeartbeatsOf) -> ListGroupsRespon
                     len(group.membership),
                     sorted(group.topic_names()),
                     groups.is_idle(group_id),
+                    _protocol_of(group),
                 )
             )
     return ListGroupsResponse(rows)
+
+
+def _protocol_of(group: Group) -> str:
+    for member in group.membership.members.values():
+        return member.kafka.protocol if member.kafka else NATIVE
+    return group.last_protocol[0] if group.last_protocol else ""
 
 
 def describe(
@@ -231,8 +238,17 @@ def _partition(
         rejected=ledger.rejected,
         rewound=ledger.rewound,
         held_back=context.ends.held_back(key),
-        suspects=sum(end - start for start, end in ledger.unsettled(0, ledger.careful_until)),
+        suspects=_count_suspects(ledger),
     )
+
+
+def _count_suspects(ledger: Ledger) -> int:
+    start = max(0, ledger.committed)
+    end = ledger.careful_until
+    if start >= end:
+        return 0
+    parking = sum(last - first for first, last, _ in ledger.parking.within(start, end))
+    return ledger.settled.count_gaps(start, end) - parking
 
 
 def _name_of(context: CoordinatorContext, group: Group, topic_uuid: bytes) -> str:
@@ -253,7 +269,7 @@ def _partition_problem(
     damage = context.ends.damage_at(key, ledger.committed)
     if damage is not None:
         return damage.cause, damage.hint
-    if ledger.is_full():
+    if ledger.is_full(max_unsettled_of(group_id)):
         cause = (
             f"{ledger.waiting_ranges} offset ranges are waiting for the unfinished "
             f"record at offset {ledger.committed}"

@@ -12,7 +12,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.isolation_limit import LIMIT_MS
 from ringlog.broker.groups.state.lease_policy import needs_final_check
-from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.ledger import Ledger, max_unsettled_of
 from ringlog.client.errors import BrokerStopping, Busy, NotLeader, error_from
 from ringlog.client.group_info import NO_END_HINT, behind_end
 from ringlog.client.protocol.transactions import BLOCKED_HINT
@@ -51,7 +51,7 @@ def group_health(
         if end is not None:
             topic = group.topics.get(key[0], "")
             return Health("stuck", *behind_end(group_id, topic, key[1], ledger.committed, end))
-        if ledger.is_full():
+        if ledger.is_full(max_unsettled_of(group_id)):
             pause = _paused_health(
                 name, ledger, context.log.now_ms(), group.settings.ack_timeout_ms
             )

@@ -499,6 +499,9 @@ class HeartbeatHandler:
         # Estimate for a member that has not reported its position. If the poison record lies beyond
         # the estimate, finding it takes one more crash.
         unknown = ledger.careful_until or ledger.committed + ASSUMED_IN_FLIGHT
+        if self.group_id.endswith(REDRIVE_SUFFIX):
+            # The next run ends a batch here, and that estimate could split the one in doubt.
+            unknown = ends.high_watermark
         handed = self.delivered_ends.get((member_id, key), unknown)
         return min(handed, ends.high_watermark)
 

@@ -7,12 +7,13 @@ reconfigured or deleted, and an unrelated topic with a matching name is never re
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from ringlog.client.consumer import dead_letters
 from ringlog.client.errors import CorruptRecord, OffsetNotAvailable, RinglogError, error_from
+from ringlog.client.group.offset_ranges import count_within
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.network.operations import SendRequests, Steps
 from ringlog.client.network.partition_read import PartitionRead, partition_read
@@ -106,8 +107,7 @@ class RedrivenOffsets(NamedTuple):
     def count_pending(self, start: int, end: int) -> int:
         """Return the number of offsets in [start, end) that have not been redriven."""
         start = min(end, max(start, self.committed))
-        edges = [min(end, max(start, edge)) for edge in self.settled]
-        return end - start - sum(edges[1::2]) + sum(edges[::2])
+        return end - start - count_within(self.settled, start, end)
 
 
 class FetchedRecords(NamedTuple):
@@ -235,11 +235,10 @@ def fetch_records(
     topic: TopicToRead,
     offsets: dict[int, int],
     timeout_ms: int,
-    while_held: Callable[[], Steps[None]] | None = None,
 ) -> Steps[dict[int, FetchedRecords]]:
     """Fetch at least one batch from each given partition and offset, in parallel.
 
-    A wait for the user's quota has no limit. `while_held` runs repeatedly during it.
+    A wait for the user's quota has no limit.
 
     Raises:
         OffsetNotAvailable: Repeated fetches returned nothing although the offset exists.
@@ -264,8 +263,6 @@ def fetch_records(
                 fetched_by_partition[number] = fetched
         if not any(map(is_held_by_quota, responses)):
             rounds += 1
-        elif while_held is not None:
-            yield from while_held()
     if len(fetched_by_partition) < len(offsets):
         number = min(offsets.keys() - fetched_by_partition.keys())
         raise OffsetNotAvailable(

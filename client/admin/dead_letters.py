@@ -26,8 +26,10 @@ from ringlog.client.admin.dead_letter_topic import (
     try_list_offset_bounds,
 )
 from ringlog.client.admin.groups import GroupAdminCalls
-from ringlog.client.admin.redrive import Redrive, RedriveOptions, RedriveTotals
+from ringlog.client.admin.redrive import RedriveOptions, RedriveTotals
 from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
+from ringlog.client.admin.redrive_partition import RunState
+from ringlog.client.admin.redrive_run import Redrive
 from ringlog.client.consumer.dead_letters import AUTO, prepare_dead_letter_topic
 from ringlog.client.errors import InvalidArgument, RinglogError, UnknownGroup, UnknownTopic
 from ringlog.client.group_info import DeadLetter, DeadLetterCounts, GroupInfo, RedriveResult
@@ -357,10 +359,10 @@ class DeadLetterCalls(GroupAdminCalls):
                     dlq.topic,
                     totals.redriven,
                 )
-            if not run.in_doubt:
+            if not run.is_in_doubt:
                 yield from member.leave()
             raise
-        if not run.in_doubt:
+        if not run.is_in_doubt:
             yield from member.leave()
 
     def _new_redrive(
@@ -370,7 +372,7 @@ class DeadLetterCalls(GroupAdminCalls):
         options: RedriveOptions,
         totals: RedriveTotals,
     ) -> Redrive:
-        return Redrive(
+        state = RunState(
             dlq,
             member,
             options,
@@ -379,6 +381,7 @@ class DeadLetterCalls(GroupAdminCalls):
             clock=self._clock,
             wall_ms=self._wall_ms,
         )
+        return Redrive(state)
 
     # -- helpers ----------------------------------------------------------------------------
 

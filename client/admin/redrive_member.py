@@ -95,7 +95,17 @@ class RedriveMember:
         dropped as duplicates.
         """
         self._ledgers: dict[int, LedgerView] = {}
+        self._handed_ends: dict[int, int] = {}
         self._last_request_ms = clock()
+
+    @property
+    def is_heartbeat_due(self) -> bool:
+        """Whether `wait` would send a heartbeat at once."""
+        return self._clock() - self._last_request_ms >= HEARTBEAT_INTERVAL_MS
+
+    def has_reported(self, number: int, handed_end: int) -> bool:
+        """Return True if the last `ack` of a partition in this session had this `handed_end`."""
+        return self._handed_ends.get(number) == handed_end
 
     def join(self, starts: Mapping[int, int]) -> Steps[list[PartitionCheckpoint]]:
         """Join the group, wait for all partitions and return the progress of each.
@@ -107,6 +117,7 @@ class RedriveMember:
             DeadlineExceeded: Not all partitions were assigned in time.
         """
         self._starts, self._epoch, self._ledgers = starts, JOINING, {}
+        self._handed_ends = {}
         until_ms = self._clock() + self._timeout_ms
         settings = GroupSettings(
             group_mode="exclusive", session_timeout_ms=SESSION_MS, dead_letter_topic=""
@@ -154,7 +165,7 @@ class RedriveMember:
         """Ack `offsets` as redriven, and report that offsets below `handed_end` may be sent.
 
         Returns:
-            True if the partition has reached the coordinator's limit on unacked ranges.
+            True if the partition has reached the limit on unacked ranges of a broker before 0.8.0.
         """
         row = SettlePartition(
             self._dlq.topic_uuid, number, ranges_of(offsets), [], handed_end=handed_end
@@ -162,6 +173,7 @@ class RedriveMember:
         body = SettleRequest(
             self._group_id, self._member_id, self._epoch, [row], purpose=self._purpose
         )
+        self._handed_ends[number] = handed_end  # before a rejoin during the request can reset it
         response = yield from self._ask(body)
         (result,) = response.expect(SettleResponse).results
         if result.error is not None:

@@ -45,6 +45,18 @@ def holds(flat: list[int], offset: int) -> bool:
     return bisect_right(flat, offset) % 2 == 1
 
 
+def count_within(flat: Sequence[int], start: int, end: int) -> int:
+    """Return how many offsets of [start, end) are in the sorted flat ranges."""
+    if start >= end:
+        return 0
+    first = bisect_right(flat, start) // 2 * 2
+    last = (bisect_left(flat, end) + 1) // 2 * 2
+    if first >= last:
+        return 0
+    whole = sum(flat[first + 1 : last : 2]) - sum(flat[first:last:2])
+    return whole - max(0, start - flat[first]) - max(0, flat[last - 1] - end)
+
+
 class RangeSet:
     """A set of offsets. Ranges are half-open; flat lists are `[start, end, start, end, ...]`.
 
@@ -86,6 +98,10 @@ class RangeSet:
     def record_count(self) -> int:
         """The number of offsets in the set."""
         return sum(self._bounds[1::2]) - sum(self._bounds[::2])
+
+    def count_gaps(self, start: int, end: int) -> int:
+        """Return how many offsets of [start, end) are not in the set."""
+        return max(0, end - start) - count_within(self._bounds, start, end)
 
     def covers(self, start: int, end: int) -> bool:
         """Return True if the set contains all of the non-empty range [start, end)."""
@@ -149,6 +165,14 @@ class RangeSet:
         for start, end in pairs(flat):
             if start < end:
                 self.add(start, end)
+
+    def add_sorted(self, flat: Sequence[int]) -> None:
+        """Add at least one sorted flat range. Unlike `update`, this moves later bounds once."""
+        first = bisect_left(self._bounds, flat[0]) // 2 * 2
+        last = (bisect_right(self._bounds, flat[-1]) + 1) // 2 * 2
+        affected = RangeSet(self._bounds[first:last])
+        affected.update(flat)
+        self._bounds[first:last] = affected._bounds
 
     def subtract(self, start: int, end: int) -> None:
         """Remove the non-empty range [start, end)."""

@@ -21,6 +21,8 @@ class GroupRow(Message):
     topics: list[str]
     is_idle: bool = False
     """Whether it has had no members for `group_offsets_retention_ms`."""
+    protocol: str = ""
+    """That of its present or last members, if known: `native`, `classic`, `consumer` or `share`."""
 
 
 class ListGroupsResponse(Message):
@@ -141,6 +143,6 @@ class RedriveRequest(Message):
     dead_letter_topic: str
     dead_letter_uuid: bytes
     offsets: list[Int64]
-    """Up to 64 offsets in the dead-letter topic. The copies form one batch."""
+    """Up to 2,048 offsets in the dead-letter topic (64 before 0.8.0). The copies form one batch."""
     generation: str
     """A request with the same offsets and generation is a retry."""

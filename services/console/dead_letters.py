@@ -9,6 +9,7 @@ from msgspec import structs
 from starlette.responses import Response
 
 from ringlog.client import InvalidArgument
+from ringlog.client.admin.redrive_readers import reader_warnings
 from ringlog.client.group_info import DeadLetter
 from ringlog.services.console.browse import Preview, preview
 from ringlog.services.console.overview import plural
@@ -90,6 +91,7 @@ def redrive_form(visit: Visit) -> Response:
         source=source,
         previewed=_ends_field(ends),
         others=[name for name in readers if name != group_id],
+        kafka_readers=_kafka_readers(visit, source),
     )
 
 
@@ -192,7 +194,13 @@ def resend_form(visit: Visit) -> Response:
             hint="use ringlog dlq resend --value-file",
         )
     back = url("dead-letters", topic, group_id)
-    return visit.render("dead_letter_resend", letter=found[0], value=value, back=back)
+    return visit.render(
+        "dead_letter_resend",
+        letter=found[0],
+        value=value,
+        back=back,
+        kafka_readers=_kafka_readers(visit, found[0].topic),
+    )
 
 
 def resend(visit: Visit) -> Outcome:
@@ -210,6 +218,12 @@ def resend(visit: Visit) -> Outcome:
         only_this_group=visit.text("receivers") == "group",
     )
     return Outcome("Resent the corrected record.", url("dead-letters", topic, group_id))
+
+
+def _kafka_readers(visit: Visit, source: str) -> list[str]:
+    """Return warnings about the groups that even receive the copies for one group."""
+    group_id = visit.text("group")
+    return reader_warnings(visit.admin.list_groups, source, group_id, only_this_group=True)
 
 
 def _ends_field(ends: dict[str, int]) -> str:

@@ -195,3 +195,18 @@ def test_markup_in_records_reasons_and_addresses_stays_text(broker, browser):
         assert MARKUP in page.text
         assert "<script>" not in page.html
         assert "<img src=x" not in page.html
+
+
+def test_the_previews_name_the_groups_that_may_use_kafka_clients(
+    broker, browser, admin, monkeypatch
+):
+    fail_records(broker.address, {b"one": "no"})
+    (letter,) = admin.list_dead_letters("orders", "billing")
+    with Consumer("orders", group_id="warehouse", bootstrap_servers=broker.address) as consumer:
+        consumer.run(lambda _: None, until_end=True)
+    path = "/dead-letters/orders/billing"
+    assert "ringlog.redrive.group" not in browser.open(f"{path}/redrive").text
+    monkeypatch.setattr("ringlog.client.admin.redrive_readers._SKIPPING", set())
+    for action in ("redrive", "resend"):
+        text = browser.open(f"{path}/{action}", partition=letter.partition, offset=0).text
+        assert "warehouse; they must skip the records whose header ringlog.redrive.group" in text

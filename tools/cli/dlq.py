@@ -9,6 +9,7 @@ import click
 from msgspec.structs import replace
 
 from ringlog.client import Admin, RinglogError
+from ringlog.client.admin.redrive_readers import UNLISTED_READERS, reader_warnings
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.network.rights_hints import needing
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
@@ -255,10 +256,9 @@ def redrive(
         nothing_matched = found.unmatched and not (found.redriven or found.already or found.refused)
         if nothing_matched and match and re.escape(match) != match:
             say("--match is a regular expression: escape ( ) [ ] ? with \\ to match them literally")
-        if found.redriven and not only_this_group:
-            _warn_about_other_groups(
-                admin, topic, group_id, "would receive" if dry_run else "will receive"
-            )
+        if found.redriven:
+            verb = "would receive" if dry_run else "will receive"
+            _warn_about_readers(admin, topic, group_id, verb, only_this_group=only_this_group)
     if found.refused:
         say(f"{counted(found.refused, 'record')} cannot be redriven: {found.why}")
     if found.stopped:
@@ -358,7 +358,11 @@ def discard(
     multiple=True,
     help="A file with its exact bytes, or - for standard input.",
 )
-@click.option("--only-this-group", is_flag=True, help="Make other groups skip the record.")
+@click.option(
+    "--only-this-group",
+    is_flag=True,
+    help="Make other groups skip the record, except for Kafka clients outside share groups.",
+)
 @bootstrap_option
 def resend(
     topic: str,
@@ -381,8 +385,7 @@ def resend(
             topic, group_id, partition, offset, data, only_this_group=only_this_group
         )
         say("resent 1 record")
-        if not only_this_group:
-            _warn_about_other_groups(admin, topic, group_id, "will receive")
+        _warn_about_readers(admin, topic, group_id, "will receive", only_this_group=only_this_group)
 
 
 def _source(topic: str, text: str) -> tuple[int, int]:
@@ -411,25 +414,23 @@ def _group_of(admin: Admin, name: str) -> str:
     return group_id
 
 
-def _warn_about_other_groups(admin: Admin, topic: str, group_id: str, verb: str) -> None:
-    """Warn that other groups reading the topic will receive the redriven records again."""
+def _warn_about_readers(
+    admin: Admin, topic: str, group_id: str, verb: str, *, only_this_group: bool
+) -> None:
+    """Say who else receives the redriven records."""
     try:
-        groups = admin.list_groups()
         if owner_of(admin.describe_topic(topic)).kind is DEAD_LETTERS:
             topic = next((row.topic for row in admin.list_dead_letters(topic, group_id, 1)), topic)
     except RinglogError as error:
         # The redrive itself succeeded, so only warn.
-        say(
-            f"warning: any other groups that read {topic} {verb} these records again; "
-            f"cannot list the groups: {error}"
-        )
+        say(f"warning: cannot tell which other groups {verb} these records again: {error}")
         return
-    others = [row.group_id for row in groups if topic in row.topics and row.group_id != group_id]
-    if others:
-        say(
-            f"warning: other groups that read {topic} {verb} these records again: "
-            f"{', '.join(others)}; --only-this-group prevents that"
-        )
+    for text in reader_warnings(
+        admin.list_groups, topic, group_id, only_this_group=only_this_group, verb=verb
+    ):
+        say(f"warning: {text}")
+    if only_this_group:
+        say(f"note: {UNLISTED_READERS}")
 
 
 def _matching(pattern: str | None) -> Callable[[DeadLetter], object] | None:

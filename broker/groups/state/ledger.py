@@ -54,6 +54,7 @@ from ringlog.broker.groups.state.commands import (
     Settled,
 )
 from ringlog.broker.groups.state.spans import Spans
+from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import Busy, InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet, pairs
 from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry
@@ -184,6 +185,15 @@ MAX_UNSETTLED = 10_000
 _MAX_OFFSET = 2**62
 _SNAPSHOT_RANGES = 4_096
 """Maximum finished ranges in one snapshot command, which keeps it below 80 KiB."""
+
+
+def max_unsettled_of(group_id: str) -> int:
+    """Return the number of `Ledger.waiting_ranges` at which a group's partitions pause.
+
+    A filtered redrive leaves a gap for each dead letter that it skips, and nobody has to close it.
+    Its ranges, of 16 bytes each, are bounded only by the length of the dead-letter topic.
+    """
+    return _MAX_OFFSET if group_id.endswith(REDRIVE_SUFFIX) else MAX_UNSETTLED
 
 
 class Ledger:
@@ -456,8 +466,7 @@ class Ledger:
         """Apply a command that was computed from this ledger's current state."""
         match command:
             case Settled():
-                for start, end in pairs(command.ranges):
-                    self._settle(start, end)
+                self._settle_all(command.ranges)
                 self.rejected += command.rejected
                 self.lost += command.lost
                 self.log_epoch = command.log_epoch
@@ -575,8 +584,7 @@ class Ledger:
         outlived = self.parking.within(0, min(end, self.committed))
         self.lost += sum(last - first for first, last, _ in outlived)
         if end > self.committed and self.has_offset:
-            gaps = self.settled.gaps(self.committed, end)  # includes pending dead letters
-            self.lost += sum(last - first for first, last in gaps)
+            self.lost += self.settled.count_gaps(self.committed, end)  # with pending dead letters
         if end > 0:
             self.parking.cut(0, end)
         self.copies = {at: numbers for at, numbers in self.copies.items() if at >= end}
@@ -609,6 +617,16 @@ class Ledger:
         self.rejected = command.rejected
         self.log_epoch = command.log_epoch
         self.rewound = command.rewound
+
+    def _settle_all(self, ranges: list[int]) -> None:
+        if len(self.settled) < MAX_UNSETTLED or not ranges:
+            for start, end in pairs(ranges):
+                self._settle(start, end)
+            return
+        # A redrive group can have megabytes of ranges, which `_settle` would move for each ack.
+        for start, end in pairs(ranges):
+            self._stop_delivery(start, end)
+        self.settled.add_sorted(ranges)
 
     def _settle(self, start: int, end: int) -> None:
         """Mark [start, end) as finished, ignoring offsets below the committed offset."""

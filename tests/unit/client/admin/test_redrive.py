@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import pairwise
 
 import pytest
 
@@ -20,7 +21,11 @@ from ringlog.client.errors import (
 )
 from ringlog.client.group_info import RedriveResult
 from ringlog.client.network.requests import AtLeader, Response
-from ringlog.client.protocol.groups import CommitOffsetsRequest, FetchCommittedRequest
+from ringlog.client.protocol.groups import (
+    CommitOffsetsRequest,
+    FetchCommittedRequest,
+    SettleRequest,
+)
 from ringlog.client.protocol.messages import (
     FetchRequest,
     ProduceRequest,
@@ -400,7 +405,7 @@ def test_run_that_only_closes_gaps_ignores_the_gap_limit(
     harness = AdminHarness()
     make_dead_letters(harness, 8)
     redrive(harness, match=lambda letter: letter.offset % 2)
-    monkeypatch.setattr(Ledger, "is_full", lambda ledger: ledger.unsettled_ranges > 1)
+    monkeypatch.setattr(Ledger, "is_full", lambda ledger, _limit: ledger.unsettled_ranges > 1)
     assert redrive(harness, rate=4) == (4, 0, 4)
 
 
@@ -457,3 +462,78 @@ def test_batches_are_limited_by_size() -> None:
     dead_letter_values(harness, *[noise(100_000)] * 5)
     assert redrive(harness) == (5, 0, 0)
     assert sum(isinstance(one, ProduceRequest) for one in harness.requests) == 3
+
+
+def sent_values(harness, count, partition=0):
+    return [int(one.value) for one in records_of(harness.bench, TOPIC, partition)[count:]]
+
+
+def with_letters(partitions, count):
+    harness = AdminHarness(partitions)
+    for partition in range(partitions):
+        make_dead_letters(harness, count, partition=partition)
+    return harness
+
+
+def test_round_trips_do_not_grow_with_partitions_or_with_letters_of_one_batch():
+    def round_trips(partitions, count):
+        harness = with_letters(partitions, count)
+        calls = []
+        call_all = harness.call_all
+        harness.call_all = lambda asked, **more: calls.append(asked) or call_all(asked, **more)
+        assert redrive(harness) == (partitions * count, 0, 0)
+        assert sent_values(harness, count, partitions - 1) == list(range(count))
+        return len(calls)
+
+    assert round_trips(4, 130) == round_trips(1, 1)
+
+
+def test_the_rate_is_for_all_partitions_together():
+    harness = with_letters(3, 4)
+    times = []
+    harness.lose = lambda body: (
+        isinstance(body, ProduceRequest) and times.append(harness.bench.clock_ms)
+    )
+    assert redrive(harness, rate=8) == (12, 0, 0)
+    assert len(times) == 6
+    assert all(later - earlier >= 250 for earlier, later in pairwise(times))
+
+
+def end_at_request(harness, number, error):
+    """Raise an error when a request has arrived. GeneratorExit is a kill: nothing cleans up."""
+    left = iter(range(number, -1000, -1))
+
+    def end(body):
+        if isinstance(body, ProduceRequest | SettleRequest) and next(left) == 0:
+            raise error
+
+    harness.lose = end
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, GeneratorExit])
+@pytest.mark.parametrize("number", range(14))
+def test_a_filtered_run_that_ends_at_any_request_sends_each_once(monkeypatch, error, number):
+    monkeypatch.setattr("ringlog.client.admin.redrive_partition.BLOCK", 8)
+    monkeypatch.setattr("ringlog.client.admin.redrive_partition.BATCH_BYTES", 700)
+    harness = with_letters(2, 14)
+    end_at_request(harness, number, error)
+    with pytest.raises(error):
+        redrive(harness, match=lambda letter: letter.offset % 3)
+    if error is GeneratorExit:
+        harness.bench.advance(40_000)
+    redrive(harness, match=lambda letter: letter.offset % 3)
+    for partition in range(2):
+        assert sent_values(harness, 14, partition) == [n for n in range(14) if n % 3]
+
+
+def test_the_last_batch_of_a_killed_run_with_the_blocks_of_0_7_0_is_stored_once(monkeypatch):
+    harness = with_letters(1, 140)
+    monkeypatch.setattr("ringlog.client.admin.redrive_partition.BLOCK", 64)
+    end_at_request(harness, 4, GeneratorExit)
+    with pytest.raises(GeneratorExit):
+        redrive(harness)
+    assert len(sent_values(harness, 140)) == 128
+    monkeypatch.undo()
+    harness.bench.advance(40_000)
+    assert redrive(harness) == (76, 0, 64)
+    assert sent_values(harness, 140) == list(range(140))

@@ -3,7 +3,10 @@
 import random
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
+from ringlog.client.admin.redrive_member import ranges_of
 from ringlog.client.group.offset_ranges import RangeSet
 
 SIZE = 14
@@ -85,3 +88,14 @@ def test_equal_sets_are_equal() -> None:
     assert grown == RangeSet([1, 4])
     assert grown != RangeSet([1, 5])
     assert repr(grown) == "RangeSet([1, 4])"
+
+
+OFFSETS = st.integers(0, 30)
+
+
+@given(st.sets(OFFSETS), st.sets(OFFSETS, min_size=1), OFFSETS, OFFSETS)
+def test_sorted_adds_and_counts_agree_with_a_set(first, added, start, end):
+    ranges = RangeSet(ranges_of(sorted(first)))
+    assert ranges.count_gaps(start, end) == len({*range(start, end)} - first)
+    ranges.add_sorted(ranges_of(sorted(added)))
+    assert ranges.flat() == ranges_of(sorted(first | added))

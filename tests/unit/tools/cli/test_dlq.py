@@ -64,7 +64,10 @@ class Admin:
         return len(self.list_dead_letters(topic, group_id, 1_000, pending=pending))
 
     def list_groups(self) -> list[GroupListing]:
-        return [GroupListing(name, "empty", "ordered", 0, (read,)) for name, read in self.groups]
+        return [
+            GroupListing(name, "empty", "ordered", 0, (read,), protocol="native")
+            for name, read in self.groups
+        ]
 
     def redrive(
         self,

@@ -1,0 +1,53 @@
+"""Tells an operator who else receives the copies of a redrive.
+
+Kafka's fetch request names no group. If a broker left one-group copies out of it, their own group
+would lose them by changing to a Kafka client, and so would a tool that copies the cluster.
+"""
+
+from collections.abc import Callable, Iterable
+
+from ringlog.client.errors import RinglogError
+from ringlog.client.group_info import GroupListing
+from ringlog.storage.records.one_group import ONE_GROUP_HEADER
+
+_SKIPPING = frozenset({"native", "share"})
+"""The protocols whose members never get the copies for another group."""
+_FILTER = f"skip the records whose header {ONE_GROUP_HEADER} names another group"
+
+UNLISTED_READERS = (
+    f"readers without a group also receive these records, except in a replay; they can {_FILTER}"
+)
+
+
+def reader_warnings(
+    list_groups: Callable[[], Iterable[GroupListing]],
+    topic: str,
+    group_id: str,
+    *,
+    only_this_group: bool,
+    verb: str = "will receive",
+) -> list[str]:
+    """Return warnings that name the other groups that get the copies in the source `topic`."""
+    again = f"{verb} these records again"
+    try:
+        others = [one for one in list_groups() if topic in one.topics and one.group_id != group_id]
+    except RinglogError as error:  # the redrive does not depend on this
+        which = "groups of Kafka clients" if only_this_group else "other groups"
+        return [f"any {which} that read {topic} {again}; cannot list the groups: {error}"]
+    skipping = ", ".join(one.group_id for one in others if one.protocol in _SKIPPING)
+    unknown = ", ".join(one.group_id for one in others if not one.protocol)
+    kafka = ", ".join(one.group_id for one in others if one.protocol not in {"", *_SKIPPING})
+    remedy = f"they must {_FILTER}"
+    if not only_this_group:
+        remedy = f"even with --only-this-group, Kafka clients must {_FILTER}"
+    warnings = []
+    if skipping and not only_this_group:
+        warnings.append(
+            f"other groups that read {topic} {again}: {skipping}; --only-this-group prevents that"
+        )
+    if kafka:
+        warnings.append(f"groups of Kafka clients that read {topic} {again}: {kafka}; {remedy}")
+    if unknown:
+        condition = " if they use Kafka clients" if only_this_group else ""
+        warnings.append(f"other groups that read {topic} {again}{condition}: {unknown}; {remedy}")
+    return warnings
