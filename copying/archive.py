@@ -110,6 +110,8 @@ class Archive:
 
     def __init__(self, store: ObjectStore, cluster_id: str) -> None:
         self.cluster_id = cluster_id
+        self.shared_key = f"{cluster_id}/shared"
+        """The key of the note that stops all expiry. See `broker/backup/clones.py`."""
         self._store = store
 
     @classmethod
@@ -291,6 +293,8 @@ class Archive:
             count += self.delete(self.keys(f"{self.cluster_id}/history"))
         if self.has_histories():
             return count  # the probe stays, so that they can still be found
+        if self.has(self.shared_key):
+            count += self.delete([self.shared_key])
         return count + self.delete([f"{self.cluster_id}/probe"])
 
     def has_histories(self) -> bool:

@@ -67,6 +67,18 @@ def expire(
     return lacking | expire_histories(archive, oldest, newest, in_use or {}, check)
 
 
+def find_lacking(
+    archive: Archive,
+    newest: Checkpoint,
+    pause: Callable[[], None],
+    in_use: Mapping[HistoryId, HistoryRecord],
+) -> set[str]:
+    """Return what `expire` returns, but keep all checkpoints, catalogues and packs."""
+    oldest = Checkpoint()  # every object is newer than this
+    lacking = _expire_packs(archive, oldest, newest, pause)
+    return lacking | expire_histories(archive, oldest, newest, in_use, pause)
+
+
 def _expire_packs(
     archive: Archive, oldest: Checkpoint, newest: Checkpoint, check: Callable[[], None]
 ) -> set[str]:

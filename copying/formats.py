@@ -2,6 +2,7 @@
 
     <cluster id>/checkpoints/<number>          what can be restored, and from which packs
     <cluster id>/spares/<number>               a second copy of that checkpoint
+    <cluster id>/shared                        a note that two clusters with this id need the store
     <cluster id>/topics/<UUID>/<span>-<index>  a pack: record batches of one topic
     <cluster id>/history/<UUID>-<id>/          the history of a tiered topic:
         packs/<span>-<index>                   its packs
@@ -29,7 +30,7 @@ from itertools import chain
 import msgspec
 from crc32c import crc32c
 
-from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress
+from ringlog.client.protocol.mirror import GroupProgress, is_being_restored
 from ringlog.registry.access import DEAD_LETTER_OPERATIONS, AccessState
 from ringlog.storage.errors import DamagedState, StorageError
 from ringlog.storage.state.transaction_state import TransactionState
@@ -44,9 +45,6 @@ PAGE_MARK = "-page"
 _MAGIC = b"RLBK"
 _HEADER = struct.Struct(">4sHI")
 HEADER_BYTES = _HEADER.size
-
-ORIGIN = "backup "
-"""The start of `import.source` in a topic that is being restored."""
 
 SKIP_HINT = "ringlog restore --skip-damaged restores all that is intact, and lists what is missing"
 
@@ -215,7 +213,7 @@ class TopicBackup(msgspec.Struct, frozen=True):
     @property
     def is_being_restored(self) -> bool:
         """Whether this is only the partial result of a restore into the backed-up cluster."""
-        return self.config.get(IMPORT_SOURCE, "").startswith(ORIGIN)
+        return is_being_restored(self.config)
 
     def with_history_so_far(self) -> "TopicBackup":
         """Make an unfinished history the copy to restore, unless that would restore less.

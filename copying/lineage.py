@@ -1,6 +1,6 @@
 """Tells whose a catalogue is, and which ones it continues. This module does no I/O.
 
-A copy of a cluster has the same id, so it writes to the same folders. But each controller process
+A clone of a cluster has the same id, so it writes to the same folders. But each controller process
 has a writer id of its own, and a catalogue has the writers and numbers of those before it.
 """
 
@@ -62,7 +62,7 @@ def successor(copy: Copy, writer: str) -> Copy:
 
 
 def forked(copy: Copy, record: HistoryRecord, highest: int) -> Copy:
-    """Return a copy whose successor continues `record`, and passes over all up to `highest`."""
+    """Return a catalogue whose successor continues `record`, and skips all up to `highest`."""
     number = record.catalogue
     branches = [
         replace(one, last=min(one.last, number)) for one in branches_of(copy) if one.first <= number

@@ -2,7 +2,7 @@
 
 A history can take days to copy, so a restore has *stages*: first all other topics, and then each
 tiered topic with those that belong to it. A stage's topics get their records, then their groups'
-progress, and are then opened to producers.
+progress, and are then opened. Until then, the brokers make producers and groups wait.
 
 Clients and administrators use the cluster from the first stage on, so a run that continues must not
 repeat a stage. Before a stage opens, the unfinished tiered topics get a *stage mark*, which names
@@ -10,28 +10,29 @@ the checkpoint. It is kept in `import.finished`, which means nothing else while 
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import NamedTuple
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from ringlog.client.errors import (
     GroupNotEmpty,
     NotAuthorized,
     UnknownGroup,
     UnknownTopic,
-    UserExists,
     some_of,
 )
 from ringlog.client.network.requests import AT_CONTROLLER
-from ringlog.client.protocol import access as a
 from ringlog.client.protocol import groups as g
-from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
-from ringlog.client.protocol.chunking import chunk_slices
-from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, GroupProgress, lineage_of
+from ringlog.client.protocol.mirror import (
+    IMPORT_FINISHED,
+    IMPORT_SOURCE,
+    RESTORE_ORIGIN,
+    GroupProgress,
+    lineage_of,
+)
 from ringlog.client.protocol.owned_topics import (
     COPIED_DEAD_LETTERS,
     DEAD_LETTERS,
@@ -44,15 +45,16 @@ from ringlog.client.protocol.scheduled import (
     PrepareScheduleResponse,
 )
 from ringlog.copying.backups import absent_packs, read_packs, spans_of
-from ringlog.copying.formats import ORIGIN, Copy, Span, TopicBackup, time_of
+from ringlog.copying.formats import Copy, Span, TopicBackup, time_of
 from ringlog.copying.missing import Coverage, Missing
 from ringlog.copying.packs import Pack
+from ringlog.copying.restored_access import RestoredAccess, Waiting
 from ringlog.copying.schemas import check_schemas
 from ringlog.copying.selection import Chosen, Selection, is_unfinished, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
 from ringlog.copying.tiered_target import untiered_warning
-from ringlog.registry.access import Operation, Resource, Rule
-from ringlog.registry.features import DEAD_LETTER_COPIES
+from ringlog.registry.access import Resource
+from ringlog.registry.features import DEAD_LETTER_COPIES, RESTORE_HOLDS
 from ringlog.registry.history import ENABLE, is_tiered
 from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.read import ReadResult
@@ -69,7 +71,8 @@ from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset
 
 _MIN_INSYNC = "min.insync.replicas"
 _WITH_USERS = " with users"
-"""Ends a stage mark once the users have been added."""
+"""Ends a stage mark once the users have been added, if some of their ACLs are held back."""
+_WITH_ACLS = " with users and ACLs"
 _WITH_GAPS = " with gaps"
 """Ends the origin of a topic that has got a gap in place of damaged records.
 
@@ -128,7 +131,9 @@ class Restore:
         self._target = target
         self._choice = choice
         self._warn = warn
-        self._rules_to_add: list[Rule] | None = None
+        self._access = RestoredAccess(selection.checkpoint.access, target, self.problems.append)
+        self._groups_wait = target.supports(RESTORE_HOLDS)
+        """Whether the brokers keep groups from closed topics."""
         self._is_whole = selection.pattern is None and not choice.suffix
         self._brokers = len(target.admin.describe_cluster().brokers)
         if not choice.suffix:
@@ -140,7 +145,10 @@ class Restore:
             if is_unfinished(saved, target, name := saved.name + choice.suffix)
         }
         """The stage mark of each unfinished tiered topic."""
-        self._has_users = self._stage_mark + _WITH_USERS in self._marks.values()
+        has_held_back = self._stage_mark + _WITH_USERS in self._marks.values()
+        has_acls = self._stage_mark + _WITH_ACLS in self._marks.values()
+        self._holds_back_rules = has_held_back or not (has_acls or self._groups_wait)
+        self._has_users = has_held_back or has_acls
         """Whether an earlier run has added the users and the groups' settings."""
         self._is_resumed = self._has_users or self._stage_mark in self._marks.values()
         """Whether an earlier run from the same checkpoint may have opened topics."""
@@ -196,7 +204,13 @@ class Restore:
                 "and may hold part of a transaction"
             )
         self._target.max_batch_bytes()  # refuses brokers that are too old
-        if self._has_users and not self._is_whole and selection.checkpoint.access.rules:
+        if self._rows and not self._groups_wait:
+            self._warn(
+                "the target has brokers older than 0.8.0, so a consumer that starts before its "
+                "topic is open repeats its work"
+            )
+        has_held_back = self._has_users and self._holds_back_rules
+        if has_held_back and not self._is_whole and selection.checkpoint.access.rules:
             self._warn(
                 "the interrupted restore has held back the ACLs for its closed topics and their "
                 "groups; only a run without --topics adds them"
@@ -242,10 +256,14 @@ class Restore:
             else:
                 left.append(item)
         self._open(left)
+        if self._groups_wait and (
+            reading := self._target.await_readers(self._rows_of(left), self._warn)
+        ):
+            raise _consumers_run(reading, "the topics stay closed")
         if self._is_whole and self._has_users:
-            self._rules_to_add = self._rules_held_earlier(left)
+            self._access.resume(self._waiting(left), self._warn)
         elif self._is_whole:
-            self._add_denials()
+            self._access.add_denials()
         total_bytes = sum(span.size_bytes for _, span in self._spans_to_write(left))
         done_bytes = 0
 
@@ -298,8 +316,8 @@ class Restore:
         for item in items:
             self._leave_offset_gap(item)
         refused = self._target.write_groups(rows)
-        if self._is_whole:  # only now, or a waiting consumer would start without its progress
-            self._add_users(later)
+        if self._is_whole:  # only now, or a reader without a group would see part of a topic
+            self._access.add_users(self._waiting(later))
         if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
             # Once a producer has written, no later run could give these groups their progress.
             raise _consumers_run(running, "the topics stay closed to producers")
@@ -312,7 +330,9 @@ class Restore:
         self._target.finish(names)
 
     def _mark_stage(self, closed: Sequence[_Item]) -> None:
-        mark = self._stage_mark + (_WITH_USERS if self._is_whole or self._has_users else "")
+        mark = self._stage_mark
+        if self._is_whole or self._has_users:
+            mark += _WITH_USERS if self._holds_back_rules else _WITH_ACLS
         for item in closed:
             name = item.topic.name
             if is_tiered(item.saved.config) and self._marks.get(name) != mark:
@@ -324,7 +344,10 @@ class Restore:
         text = f"open to clients: {some_of([one.topic.name for one in opened])}; "
         text += f"still closed: {some_of([one.topic.name for one in later])}; "
         if waiting := {row.group_id for row in self._rows_of(later)}:
-            text += f"keep these groups stopped: {', '.join(sorted(waiting))}; "
+            advice = (
+                "these groups wait for them" if self._groups_wait else "keep these groups stopped"
+            )
+            text += f"{advice}: {', '.join(sorted(waiting))}; "
         return (
             f"{text}if this is interrupted, run it again with --cluster "
             f"{selection.archive.cluster_id} --at {time_of(selection.checkpoint.time_ms)}"
@@ -433,7 +456,7 @@ class Restore:
             config[_MIN_INSYNC] = str(replicas // 2 + 1)  # brokers refuse more than a majority
         # A later checkpoint does not continue a tail: it may have the transactions left out here.
         version = saved.tail.span.name if saved.tail else copy.generation
-        origin = f"{ORIGIN}{saved.topic_uuid.hex()} {version}"
+        origin = f"{RESTORE_ORIGIN}{saved.topic_uuid.hex()} {version}"
         # Dead letters and the other owned topics are counted by their offsets, and a queue's named
         # reader looks for its position at the last offset of its topic.
         gap = choice.offset_gap if kind is ORDINARY and source is None else 0
@@ -485,8 +508,10 @@ class Restore:
                 "--offset-gap",
             )
         topics = defaultdict[str, set[str]](set)
+        in_use = {one.topic.name for one in items if self._may_be_in_use(one.topic.name)}
         for row in rows:
-            topics[row.group_id].add(row.topic)
+            if row.topic in in_use:
+                topics[row.group_id].add(row.topic)
         # A backup can have thousands of groups, so only those with members are described.
         listed = self._target.admin.list_groups() if topics else []
         live = [one.group_id for one in listed if one.members and one.group_id in topics]
@@ -499,6 +524,13 @@ class Restore:
                 f"the target has only {self._brokers} running broker(s), so {len(fewer)} topic(s), "
                 f"such as {fewer[0]!r}, get fewer replicas than they had"
             )
+
+    def _may_be_in_use(self, name: str) -> bool:
+        """Return False if a topic's consumers can only be waiting for it."""
+        if not self._groups_wait:
+            return True
+        # An earlier run has opened it. This one would take back what its groups have done since.
+        return bool(self._target.origin_of(name)) and not self._target.unfinished_origin(name)
 
     def _is_reading(self, group_id: str, topics: set[str]) -> bool:
         try:
@@ -656,82 +688,16 @@ class Restore:
             ends[key] = max(offset, extent.end)
         return {key: Chunk(batches[key], end) for key, end in ends.items() if batches[key]}
 
-    def _add_denials(self) -> None:
-        """Give the users that the target has already their denials, before there are records."""
-        access = self._selection.checkpoint.access
-        denials = [rule for rule in access.rules if rule.effect == "deny"]
-        if denials:
-            present = access.users.keys() & {one.name for one in self._target.admin.list_users()}
-            same = set(filter(self._add_user, present))
-            self._add_rules([rule for rule in denials if rule.user in same])
-
-    def _add_users(self, closed: Sequence[_Item]) -> None:
-        """Add the users with their ACLs, except for those that wait for these topics."""
-        if self._rules_to_add is None:
-            self._rules_to_add = self._rules_of_users(self._selection.checkpoint.access.users)
-        elif self._rules_to_add:  # a user may have been removed since the last stage
-            present = {one.name for one in self._target.admin.list_users()}
-            self._rules_to_add = [rule for rule in self._rules_to_add if rule.user in present]
-        held = self._held_back(self._rules_to_add, closed)
-        self._add_rules([rule for rule in self._rules_to_add if rule not in held])
-        self._rules_to_add = held
-
-    def _rules_of_users(self, names: Collection[str]) -> list[Rule]:
-        """Add users, and return their rules. One that differs on the target is left as it is."""
-        added = set(filter(self._add_user, names))
-        self.problems += [
-            f"user {name!r} differs on the target, and keeps its keys and ACLs there"
-            for name in names
-            if name not in added
-        ]
-        rules = (rule for rule in self._selection.checkpoint.access.rules if rule.user in added)
-        # The denials come first, so that no user ever has more rights than it had.
-        return sorted(rules, key=lambda rule: rule.effect == "allow")
-
-    def _rules_held_earlier(self, closed: Sequence[_Item]) -> list[Rule]:
-        """Return what the interrupted run has yet to add. Any other missing rule was revoked."""
-        users = self._selection.checkpoint.access.users.keys()
-        present = {one.name for one in self._target.admin.list_users()} if users else set()
-        for name in sorted(users - present):
-            self._warn(f"user {name!r} was removed after it was restored, and is not added again")
-        return self._held_back(self._rules_of_users(sorted(users & present)), closed)
-
-    def _held_back(self, rules: Sequence[Rule], closed: Sequence[_Item]) -> list[Rule]:
-        """Return the rules that allow reading only closed topics, or only their groups.
-
-        Without them, a waiting consumer cannot start before it has its records and its progress.
-        """
+    def _waiting(self, closed: Sequence[_Item]) -> Waiting:
+        """Return the topics and groups whose ACLs wait while these topics are closed."""
+        if not self._holds_back_rules:
+            return {}
         topics = {one.topic.name for one in closed}
         groups = {row.group_id for row in self._rows_of(closed)}
-        waiting_and_ready = {
+        return {
             Resource.TOPIC: (topics, {one.topic.name for one in self._items} - topics),
             Resource.GROUP: (groups, {row.group_id for row in self._rows} - groups),
         }
-
-        def must_wait(rule: Rule) -> bool:
-            waiting, ready = waiting_and_ready.get(rule.resource, ((), ()))
-            allows = partial(rule.applies, Operation.READ, rule.resource)
-            return any(map(allows, waiting)) and not any(map(allows, ready))
-
-        return [rule for rule in rules if rule.effect == "allow" and must_wait(rule)]
-
-    def _add_user(self, name: str) -> bool:
-        """Return False if the target has another user of this name."""
-        user = self._selection.checkpoint.access.users[name]
-        scram = [a.ScramVerifier(*astuple(one)) for one in user.scram]
-        body = a.AlterUserRequest(name, create=True, timeout_ms=TIMEOUT_MS, quota=user.quota)
-        body.public_keys, body.scram = list(user.public_keys), scram
-        try:
-            self._target.call(AT_CONTROLLER, body).expect(m.Done)
-        except UserExists:
-            return False
-        return True
-
-    def _add_rules(self, rules: Sequence[Rule]) -> None:
-        acls = [a.Acl(*map(str, astuple(rule))) for rule in rules]
-        for part in chunk_slices(acls) if acls else ():
-            change = a.AlterAclsRequest(acls[part], [], TIMEOUT_MS)
-            self._target.call(AT_CONTROLLER, change).expect(m.Done)
 
 
 def _with_gaps(chunks: dict[Key, Chunk], holes: Sequence[Missing]) -> dict[Key, Chunk]:

@@ -8,10 +8,11 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from ringlog.client.protocol.ancestors import SAVED_OFFSETS
+from ringlog.client.protocol.mirror import RESTORE_ORIGIN
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEMAS, Ownership, owner_of
 from ringlog.copying.archive import Archive
 from ringlog.copying.backups import History
-from ringlog.copying.formats import ORIGIN, Checkpoint, TopicBackup, time_of
+from ringlog.copying.formats import Checkpoint, TopicBackup, time_of
 from ringlog.copying.stores import open_store
 from ringlog.copying.target import ImportRefused, Target
 from ringlog.registry.history import is_tiered
@@ -65,7 +66,7 @@ def find_archive(
 
 def is_unfinished(saved: TopicBackup, target: Target, name: str) -> bool:
     """Return True for a tiered topic whose restore under this name has begun, and not ended."""
-    origin = ORIGIN + saved.topic_uuid.hex()
+    origin = RESTORE_ORIGIN + saved.topic_uuid.hex()
     return is_tiered(saved.config) and target.unfinished_origin(name).startswith(origin)
 
 

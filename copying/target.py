@@ -9,6 +9,7 @@ Call `open`, then `write`, `trim` and `write_groups` as often as needed, and at 
 - Other topics and groups are not affected, and a mirror copies the topics like any others.
 """
 
+import time
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -27,6 +28,7 @@ from ringlog.client.errors import (
     RinglogError,
     UnknownTopic,
     UnsupportedVersion,
+    some_of,
 )
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
@@ -52,7 +54,7 @@ from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.consistency import cut_off
-from ringlog.copying.tiered_target import TieredTarget
+from ringlog.copying.tiered_target import POLL_S, TieredTarget
 from ringlog.registry.features import Feature
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
 from ringlog.storage.records.runs import iter_runs
@@ -61,6 +63,9 @@ from ringlog.storage.types import Buffer
 TIMEOUT_MS = 60_000
 REQUESTS_AT_ONCE = 64
 APPEND_BYTES = 4 << 20
+READER_POLLS = 120
+"""A minute, in which the session of a killed member ends."""
+QUIET_POLLS = 12
 
 Key = tuple[str, int]
 """A topic name and a partition number."""
@@ -350,8 +355,12 @@ class Target:
         with Consumer(bootstrap_servers=config.bootstrap, credentials=config.credentials) as reader:
             return [(one.offset, one.value) for one in reader.replay(topic) if not one.partition]
 
-    def write_groups(self, rows: Iterable[mi.GroupProgress]) -> dict[str, RinglogError]:
+    def write_groups(
+        self, rows: Iterable[mi.GroupProgress], *, only_checks: bool = False
+    ) -> dict[str, RinglogError]:
         """Store the groups' progress, cut off at `ends`. The rows' topic UUIDs are ignored.
+
+        With `only_checks`, which needs `RESTORE_HOLDS`, nothing is stored.
 
         Returns:
             The error of each group that was left out, because it is invalid or already runs here.
@@ -370,7 +379,9 @@ class Target:
         for group_id, found in groups.items():
             number = g.coordinator_partition(group_id)
             for part in chunk_slices(found):
-                request = mi.ImportGroupsRequest(mi.IMPORTING, number, found[part])
+                request = mi.ImportGroupsRequest(
+                    mi.IMPORTING, number, found[part], only_checks=only_checks
+                )
                 requests.append((AtLeader(g.GROUPS_TOPIC, number), request))
                 names.append(group_id)
         for group_id, response in zip(names, self._call_all(requests), strict=True):
@@ -379,6 +390,22 @@ class Target:
             else:
                 response.expect(m.Done)
         return refused
+
+    def await_readers(
+        self, rows: Sequence[mi.GroupProgress], warn: Callable[[str], None]
+    ) -> list[str]:
+        """Wait until these groups have let go of the topics. Return those that still have not."""
+        reading: list[str] = []
+        for polls in range(READER_POLLS):
+            refused = self.write_groups(rows, only_checks=True)
+            reading = [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]
+            if not reading:
+                break
+            if polls == QUIET_POLLS:
+                warn(f"waiting for the consumers of {some_of(reading)}; restart or stop them")
+            rows = [row for row in rows if row.group_id in reading]
+            time.sleep(POLL_S)  # noqa: TID251 a client of a real cluster
+        return reading
 
     def committed(self, group_id: str) -> dict[Key, int]:
         """Return a group's committed offsets."""

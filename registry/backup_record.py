@@ -40,3 +40,7 @@ class BackupRecord(msgspec.Struct, frozen=True):
     """When the last pass ended."""
     own_writers: tuple[str, ...] = ()
     """Like `writers`, but a reset neither empties it nor adds another cluster's. Since 0.7.0."""
+    places: dict[str, str] = {}
+    """Where the controllers' data directories were, by their UUIDs. Since 0.8.0."""
+    may_be_clone: bool = False
+    """Whether one of those has been elsewhere since, and nobody has claimed the store."""

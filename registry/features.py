@@ -67,6 +67,8 @@ DEAD_LETTER_RIGHTS: Final = Feature(6, "store an ACL for purge or redrive")
 TIERED_STORAGE: Final = Feature(6, "use tiered storage")
 DEAD_LETTER_COPIES: Final = Feature(7, "keep a renamed copy of dead letters closed")
 BACKUP_PAGES: Final = Feature(7, "store the backup's lists in pages")
+RESTORE_HOLDS: Final = Feature(8, "keep groups from a topic that is being restored")
+"""Stores nothing. A restore relies on it if all running brokers support it."""
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "ringlog.deleted_source=*": DEAD_LETTER_OWNERS,
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),

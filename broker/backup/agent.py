@@ -12,14 +12,21 @@ backup had no controller, and is believed only if that was short.
 
 import logging
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 
 from msgspec.structs import replace
 
 from ringlog.broker.backup.checker import Checker
-from ringlog.broker.backup.continuity import WrongStore, check_store, with_writer
+from ringlog.broker.backup.clones import CLONE_PREFIX, sharing_warning, with_place
+from ringlog.broker.backup.continuity import (
+    WrongStore,
+    check_store,
+    check_writers,
+    is_foreign,
+    with_writer,
+)
 from ringlog.broker.backup.history import histories_in_use
 from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
@@ -27,12 +34,12 @@ from ringlog.broker.backup.threads import Threads
 from ringlog.broker.backup.uploader import Writer
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.replicas.retention_clock import MIN_JUMP_MS
-from ringlog.broker.runtime.backup_state import unit_of
+from ringlog.broker.runtime.backup_state import Wishes, unit_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
-from ringlog.client.protocol.backup import BackupStatus
+from ringlog.client.protocol.backup import MAX_FOREIGN, BackupStatus
 from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.expiry import expire, expiry_interval_ms
+from ringlog.copying.expiry import expire, expiry_interval_ms, find_lacking
 from ringlog.copying.formats import Checkpoint
 from ringlog.copying.history_expiry import HistoryId
 from ringlog.copying.span_tree import listed_units
@@ -61,8 +68,15 @@ class BackupAgent:
     """Runs rounds on a thread of its own."""
 
     def __init__(
-        self, context: Context, client: Client, store: ObjectStore, threads: Threads
+        self,
+        context: Context,
+        client: Client,
+        store: ObjectStore,
+        threads: Threads,
+        place: str = "",
     ) -> None:
+        """`place` is that of the data directory, from `clones.place_of`."""
+        self._place = place
         self._threads = threads
         self._context = context
         self._config = config = context.config
@@ -78,6 +92,7 @@ class BackupAgent:
         self._record: BackupRecord | None = None
         self._last = Checkpoint()
         self._reset_ticket = 0
+        self._claim_ticket = 0
         self._renew_ticket = 0
         self._renew_before = 0
         """The first checkpoint after the last request to replace all copies."""
@@ -152,6 +167,7 @@ class BackupAgent:
                 self._writer, self._round_due_s, self._state.status = None, 0, BackupStatus()
                 self._record = None
                 self._state.expiry_error = ""
+                self._state.sharing = ""
                 self._state.check_error = ""
                 self._state.due_from_ms = 0
                 self._state.damage = {}
@@ -167,12 +183,12 @@ class BackupAgent:
 
     def _attempt(self) -> None:
         """Run a round, and report what fails."""
-        ticket, reset_ticket = self._state.begin_round()
+        ticket, wishes = self._state.begin_round()
         began_ms = self.now_ms()
         # A store that hangs gives neither a checkpoint nor an error, so the clock starts now.
         self._state.due_from_ms = self._state.due_from_ms or began_ms
         try:
-            self._make_checkpoint(reset_ticket)
+            self._make_checkpoint(wishes)
             if not self._state.status.problems:
                 self._state.complete_ticket = ticket
             self._start_housekeeping()
@@ -187,15 +203,24 @@ class BackupAgent:
             is_stopped = isinstance(error, WrongStore)
             if is_stopped:
                 self._last = Checkpoint()  # nothing is known to be restorable
-            self._report((_describe(error),), stopped_ms=began_ms if is_stopped else 0)
+                self._state.sharing = ""
+            self._report(
+                (_describe(error),),
+                stopped_ms=began_ms if is_stopped else 0,
+                foreign=error.foreign if isinstance(error, WrongStore) else (),
+            )
             self._state.stopped_ticket = ticket if is_stopped else 0
 
-    def _make_checkpoint(self, reset_ticket: int) -> None:
+    def _make_checkpoint(self, wishes: Wishes) -> None:
         began_s = self._threads.monotonic_s()
-        is_reset = reset_ticket > self._reset_ticket
-        if is_reset or self._writer is None or not self._store_ends_with_last():
-            self._attach(is_reset=is_reset)
-            self._reset_ticket = max(self._reset_ticket, reset_ticket)
+        is_reset = wishes.reset > self._reset_ticket
+        is_claim = wishes.claim > self._claim_ticket
+        if is_reset or is_claim or self._writer is None or not self._store_ends_with_last():
+            self._attach(
+                is_reset=is_reset, stops_at_foreign=wishes.stops_at_foreign, is_claim=is_claim
+            )
+            self._reset_ticket = max(self._reset_ticket, wishes.reset)
+            self._claim_ticket = max(self._claim_ticket, wishes.claim)
         assert self._writer is not None
         assert self._record is not None
         previous = self._record.checkpoint
@@ -221,7 +246,8 @@ class BackupAgent:
         )
         self._last = checkpoint
         failures = work.publish(checkpoint)
-        if is_reset or work.has_forked:
+        self._state.sharing = self._sharing()
+        if is_reset or is_claim or work.has_forked:
             self._expiry_due_s = 0  # it finds the objects that this store lacks
         self._round_due_s = 0 if work.has_backlog or failures else began_s + self._interval_s
         self._round_note = work.note
@@ -246,23 +272,36 @@ class BackupAgent:
         except DamagedState:
             return False
 
-    def _attach(self, *, is_reset: bool) -> None:
-        """Continue from the store's newest checkpoint. Raises WrongStore before it writes."""
+    def _attach(self, *, is_reset: bool, stops_at_foreign: bool, is_claim: bool) -> None:
+        """Continue from the store's newest checkpoint, or raise WrongStore."""
         registry = self._context.registry
         registry.require_feature_level(BACKUP)
-        record = self._record_after_reset() if is_reset else self._stored_record()
+        known = self._known_record() if is_reset else self._stored_record()
+        record = self._record_after_reset(known) if is_reset else known
         if self._record is None:
             self._recall(record)
         numbers = list(self._archive.ascending())
         intact = self._archive.last_intact(numbers, lambda error: _log.warning("backup: %s", error))
         newest = intact or Checkpoint()
         if is_reset:
+            if stops_at_foreign:
+                check_writers(known, self._latest(numbers))
             # A new id makes the cluster refuse the former store from now on.
             self._writer_id = self._threads.unique_id()
             self._state.damage = {}
         else:
-            check_store(record, numbers, newest)
+            self._check_store(record, numbers, newest)
         self._archive.probe()
+        if is_claim or (is_reset and not numbers and not self._archive.has_histories()):
+            record = replace(record, places={}, may_be_clone=False)
+        # The note may be this cluster's own. Another one that still runs writes it again.
+        is_takeover = is_reset and is_foreign(known, newest)
+        if (is_claim or is_takeover) and self._archive.has(self._archive.shared_key):
+            with suppress(StoreFailed):  # the status then keeps its warning
+                self._archive.delete([self._archive.shared_key])
+        record = with_place(record, self._context.directory_id, self._place)
+        prefix = CLONE_PREFIX if record.may_be_clone else ""
+        self._writer_id = prefix + self._writer_id.removeprefix(CLONE_PREFIX)
         record = with_writer(record, max(numbers, default=0), newest, self._writer_id)
         self._remember(record)
         self._last = newest
@@ -276,11 +315,43 @@ class BackupAgent:
         status = self._state.status
         self._report(() if status.stopped_ms else status.problems)
 
-    def _record_after_reset(self) -> BackupRecord:
-        own = [*(self._record.own_writers if self._record else ()), self._writer_id]
+    def _check_store(
+        self, record: BackupRecord, numbers: Sequence[int], newest: Checkpoint
+    ) -> None:
+        """Raise WrongStore as `check_store`, and tell another writer that we need the store too."""
+        try:
+            check_store(record, numbers, newest)
+        except WrongStore:
+            if is_foreign(record, newest) and not self._archive.has(self._archive.shared_key):
+                # To a deposed controller, its successor looks foreign. This write fails for it.
+                self._remember(record)
+                with suppress(StoreFailed):  # the next round tries again
+                    self._archive.create(self._archive.shared_key, b"")
+            check_writers(record, self._latest(numbers))  # its error says more
+            raise
+
+    def _latest(self, numbers: Sequence[int]) -> Iterator[Checkpoint]:
+        for number in reversed(numbers[-MAX_FOREIGN:]):
+            with suppress(DamagedState):
+                yield self._archive.checkpoint(number)
+
+    def _sharing(self) -> str:
+        if (record := self._record) is None:
+            raise _Interrupted
+        return sharing_warning(record, has_note=self._archive.has(self._archive.shared_key))
+
+    def _known_record(self) -> BackupRecord:
+        """Return the stored record, or what this process knows if that is damaged."""
         with suppress(WrongStore):
-            own[:0] = self._stored_record().own_writers
-        return BackupRecord(own_writers=tuple(dict.fromkeys(own)))
+            return self._stored_record()
+        return self._record or BackupRecord()
+
+    def _record_after_reset(self, known: BackupRecord) -> BackupRecord:
+        remembered = self._record.own_writers if self._record else ()
+        own = dict.fromkeys([*known.own_writers, *remembered, self._writer_id])
+        return BackupRecord(
+            own_writers=tuple(own), places=known.places, may_be_clone=known.may_be_clone
+        )
 
     def _stored_record(self) -> BackupRecord:
         try:
@@ -316,7 +387,13 @@ class BackupAgent:
         )
         self._context.registry.store_backup_record(self._record)
 
-    def _report(self, problems: tuple[str, ...], *, stopped_ms: int = 0) -> None:
+    def _report(
+        self,
+        problems: tuple[str, ...],
+        *,
+        stopped_ms: int = 0,
+        foreign: tuple[tuple[int, int], ...] = (),
+    ) -> None:
         last = self._last
         if problems and problems != self._state.status.problems:
             _log.warning("the backup is incomplete: %s", "; ".join(problems))
@@ -328,6 +405,7 @@ class BackupAgent:
             size_bytes=last.size_bytes,
             problems=problems,
             stopped_ms=stopped_ms,
+            foreign=foreign,
         )
         self._state.units = frozenset([str(last.number), *(one.name for _, one in last.spans())])
         has_pages = any(span.page for _, span in last.spans())
@@ -385,7 +463,10 @@ class BackupAgent:
 
     def _expire(self, newest: Checkpoint, in_use: dict[HistoryId, HistoryRecord]) -> None:
         before_ms = newest.steady_ms - self._config.backup_retention_ms
-        lacking = expire(self._archive, newest, before_ms, self._pause, in_use)
+        if self._sharing():
+            lacking = find_lacking(self._archive, newest, self._pause, in_use)
+        else:
+            lacking = expire(self._archive, newest, before_ms, self._pause, in_use)
         self._expiry_due_s = self._threads.monotonic_s() + self._housekeeping_s
         if lacking:
             self._archive.check_mounted(newest)

@@ -5,7 +5,9 @@ checkpoint after it has written it. The store can therefore be one checkpoint ah
 but never behind it, and its newest checkpoint is from a known writer.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import partial
+from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -19,7 +21,10 @@ OWN_WRITERS = 64
 
 
 class WrongStore(RinglogError):
-    """The store does not continue this cluster's backup, so nothing is written or deleted."""
+    """The store does not continue this cluster's backup, so the backup stops."""
+
+    foreign: tuple[tuple[int, int], ...] = ()
+    """As in `BackupStatus`."""
 
 
 def check_store(record: BackupRecord, numbers: Sequence[int], newest: Checkpoint) -> None:
@@ -40,9 +45,32 @@ def check_store(record: BackupRecord, numbers: Sequence[int], newest: Checkpoint
         return
     raise WrongStore(
         f"the backup has stopped: {why}",
-        hint="mount the right store or correct object_store, and give a copy of a cluster a store "
-        "of its own; to start anew in this store, run ringlog backup reset",
+        hint="if this is a clone of a cluster, give it a store of its own; otherwise mount the "
+        "right store or correct object_store; to start anew in this one, run ringlog backup reset",
     )
+
+
+def check_writers(record: BackupRecord, latest: Iterable[Checkpoint]) -> None:
+    """Raise WrongStore if another cluster has written the `latest` checkpoints, newest first."""
+    foreign = list(takewhile(partial(is_foreign, record), latest))
+    if foreign:
+        error = WrongStore(
+            f"the backup has stopped: this cluster does not remember writing checkpoint "
+            f"{foreign[0].number}, so a copy of it uses the same store, or it is itself a copy or "
+            "has been put back",
+            hint="give the copy a store of its own with object_store; only if no other cluster "
+            "needs this store, run ringlog backup reset",
+        )
+        error.foreign = tuple((one.number, one.time_ms) for one in foreign)
+        raise error
+
+
+def is_foreign(record: BackupRecord, checkpoint: Checkpoint) -> bool:
+    """Return True if the cluster has neither written a checkpoint nor continued it."""
+    if checkpoint.writer in record.writers:
+        # The clone of a running cluster knows the writer that goes on in the original.
+        return checkpoint.number > record.checkpoint + 1
+    return checkpoint.writer not in {"", *record.own_writers}
 
 
 def with_writer(record: BackupRecord, number: int, newest: Checkpoint, writer: str) -> BackupRecord:

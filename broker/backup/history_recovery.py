@@ -3,8 +3,8 @@
 | What is found                             | Cause                     | The history continues    |
 |-------------------------------------------|---------------------------|--------------------------|
 | A log starts beyond the registry's end    | The registry went back    | The newest catalogue     |
-| The registry's catalogue, and later ones  | A copy of the cluster     | The registry's           |
-| The registry's catalogue is gone          | An older store, or a copy | Our spans of the nearest |
+| The registry's catalogue, and later ones  | A clone of the cluster    | The registry's           |
+| The registry's catalogue is gone          | Older store, or a clone   | Our spans of the nearest |
 
 In the last case, each range that those spans lack gets a *placeholder*: a span whose only pack does
 not exist. Readers, restores and repairs treat it as any other damage. A span that lacks a pack
@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
+from ringlog.broker.backup.clones import CLONE_PREFIX
 from ringlog.broker.backup.history_repair import Repair
 from ringlog.broker.backup.source import Bounds
 from ringlog.broker.backup.uploader import Writer
@@ -51,14 +52,14 @@ class Recovery:
         self._placeholders: list[Span] = []
 
     def run(self, empty: Copy, saved: Copy | None, highest: int) -> Copy:
-        """Return the copy to continue. `saved` is the last checkpoint's, whoever wrote that."""
+        """Return the catalogue to continue. `saved` is the last checkpoint's, whoever wrote it."""
         record = self._record
         numbers = sorted({*self._catalogues.numbers(), *([saved.catalogue] if saved else [])})
         earlier = [one for one in numbers if one <= record.catalogue]
         later = numbers[len(earlier) :]
         newest = next(self._intact(reversed(later), saved), None)
         if newest is not None and self._has_registry_gone_back(newest):
-            return lineage.forked(newest, record, highest)
+            return lineage.forked(self._last_of_original(later, saved) or newest, record, highest)
         if newest is None and later and not record.catalogue:
             raise self._catalogues.absent(highest)  # it is unknown whether the logs rely on it
         if newest is not None and lineage.writer_of(newest) not in self._writer.own_ids:
@@ -83,10 +84,24 @@ class Recovery:
             elif saved is not None and saved.catalogue == number:
                 yield saved
 
+    def _last_of_original(self, numbers: list[int], saved: Copy | None) -> Copy | None:
+        """Return the newest catalogue that no clone has written, if the logs continue it.
+
+        A registry that has gone back has forgotten its latest writers, so only their ids tell.
+        """
+        if self._writer.id.startswith(CLONE_PREFIX):
+            return None
+        for copy in self._intact(reversed(numbers), saved):
+            if not lineage.writer_of(copy).startswith(CLONE_PREFIX):
+                ends = dict(enumerate(max(one.start, one.end) for one in copy.partitions))
+                has_gap = any(ends.get(n, 0) < one.local_start for n, one in self._bounds.items())
+                return None if has_gap else copy
+        return None
+
     def _has_registry_gone_back(self, newest: Copy) -> bool:
         """Return True if a leader has deleted segments that only a later catalogue can have had.
 
-        A leader does that only after this cluster has published the catalogue. No copy of the
+        A leader does that only after this cluster has published the catalogue. No clone of the
         cluster can cause it.
         """
         is_active = self._record.stage == "active"
@@ -99,7 +114,7 @@ class Recovery:
         return False
 
     def _last_own_number(self, copy: Copy) -> int:
-        """Return the catalogue up to which a copy's spans have this cluster's records, or 0."""
+        """Return the catalogue up to which a list's spans have this cluster's records, or 0."""
         record = self._record
         # In another generation, the same offsets may have other records.
         if record.generation == copy.generation and lineage.continues(copy, record):
@@ -113,7 +128,7 @@ class Recovery:
         return max(lasts, default=0)
 
     def _rebuilt(self, found: Copy, own: int, highest: int) -> Copy:
-        """Return a copy with the registry's offsets, from the spans up to catalogue `own`."""
+        """Return a catalogue with the registry's offsets, from the spans up to number `own`."""
         record = self._record
         if len(record.rows) > len(self._bounds):
             raise RinglogError("its partitions have changed during the round")

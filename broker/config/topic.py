@@ -212,7 +212,8 @@ SETTINGS: dict[str, Setting] = {
     ),
     IMPORT_SOURCE: Setting(
         "",
-        "Set by `ringlog import` while it copies the topic. Producers wait until it is reset.",
+        "Set while an import or a restore copies the topic. Producers wait until it is reset, and "
+        "in a restore so do groups.",
         kind="import",
     ),
     IMPORT_FINISHED: Setting(

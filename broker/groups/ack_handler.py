@@ -368,6 +368,8 @@ class AckHandler:
         is_noticed = self._is_shared or self._heartbeats.is_owner_notified(key)
         if ends is None or not is_noticed:
             return
+        if self.group.topics.get(key[0]) in self._context.restoring():
+            return  # the restore will replace this offset, so nothing is lost
         gone = ledger.skip_expired(ends.log_start)
         missed = ledger.unsettled(0, ends.log_start) if gone and self._is_shared else ()
         gaps = [gap for start, end in missed for gap in ledger.leases.gaps(start, end)]
@@ -381,6 +383,7 @@ class AckHandler:
         for key, ledger in self.group.ledgers.items():
             if ledger.parking:
                 self._start_dead_letters(key)
+        self._leases.serve_waiting_soon()  # a restore may have opened a topic
 
     def on_dead_letter_finished(self) -> None:
         """Serve waiting lease requests after a stored dead letter has freed ledger space."""

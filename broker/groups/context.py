@@ -115,6 +115,8 @@ class CoordinatorContext:
         """Applies the ACLs to members. It is set only if the broker requires keys."""
         self.records_deletions: Callable[[], bool] = lambda: False
         """Whether a mirror needs a record of deletions. Raises Busy during a switch."""
+        self.restoring: Callable[[], frozenset[str]] = frozenset
+        """Returns the topics that no group may read yet. See `broker.groups.restore_hold`."""
         self.count_paused: Callable[[str], int] = lambda _group_id: 0
         """Returns how many members of a group have paused after failures."""
         self.deletes_idle_groups = False

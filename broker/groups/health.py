@@ -95,7 +95,12 @@ def _topic_health(context: CoordinatorContext, names: list[str]) -> Health | Non
                 "stuck", why, f"create it with {shell_command('ringlog topic create', name)}"
             )
     waits = None
+    restoring = context.restoring()
     for name in names:
+        if name in restoring:
+            why = f"topic {name!r} is being restored, and no group reads it until that has finished"
+            waits = Health("waiting", why, "ringlog cluster status shows whether the restore runs")
+            continue
         for number in range(topics[name].partitions):
             key = (topics[name].topic_uuid, number)
             error = context.ends.persistent_error(key)

@@ -32,6 +32,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import Health, group_health
 from ringlog.broker.groups.log_ends import OnEnds
 from ringlog.broker.groups.reconciler import Reconciler
+from ringlog.broker.groups.restore_hold import RestoreHold
 from ringlog.broker.groups.state.acks import AckContext
 from ringlog.broker.groups.state.assignors import PartitionKey, Topics
 from ringlog.broker.groups.state.commands import (
@@ -223,6 +224,7 @@ class HeartbeatHandler:
         self.group_id = group_id
         self.group = group
         self.reconciler = Reconciler(group.membership)
+        self.restore_hold = RestoreHold(context, group.membership)
         self.classic: ClassicRebalances | None = None
         self.batch_sizer = IsolationBatchSizer()
         self.paused: dict[str, str] = {}
@@ -381,7 +383,7 @@ class HeartbeatHandler:
         """Advance the rebalance and notify the affected members. Call after every event."""
         context, reconciler = self._context, self.reconciler
         now_ms = context.runtime.monotonic_ms()
-        reconciler.on_deadline(context.topics(), self.group.settings, now_ms)
+        reconciler.on_deadline(context.topics(), self.group.settings, now_ms, context.restoring())
         context.change(self.group_id, reconciler.reconcile(self.group.held))
         for member_id in sorted(reconciler.take_changed()):
             self._reply_to_waiting(member_id)
@@ -392,7 +394,9 @@ class HeartbeatHandler:
 
     def on_topics_changed(self) -> None:
         """Schedule a rebalance after topics were created, deleted or given more partitions."""
+        self.restore_hold.on_topics_changed()
         if self.group.membership.members:
+            self._health = None
             self._note_change(self._context.runtime.monotonic_ms())
             self._set_timer()
 

@@ -615,6 +615,8 @@ class LeaseHandler:
         """Return the active partitions of the member's topics, starting at a random one."""
         topics = self._context.topics()
         names = self._group.membership.members[member_id].topics
+        if restoring := self._context.restoring():
+            names = tuple(one for one in names if one not in restoring)
         counts = {topics[one].topic_uuid: topics[one].partitions for one in names if one in topics}
         keys = sorted(key for key in self._group.active if key[1] < counts.get(key[0], 0))
         turn = self._context.rng.randrange(len(keys)) if keys else 0

@@ -182,23 +182,43 @@ def load_group(
 ) -> None:
     """Store an imported group's progress in `topics`. It stays an ordinary, writable group."""
     context = coordinator.context
+    checked: set[str] = set()
     for row in _known_rows(context, request):
         if not is_kafka_group_id(row.group_id):
             raise InvalidGroup(
                 f"the group id {row.group_id[:255]!r} must have 1 to {MAX_KAFKA_ID_BYTES} bytes"
             )
         context.check_writable(row.group_id, context.groups.get(row.group_id), topics)
+        if request.only_checks and context.groups.get(row.group_id) is None:
+            continue
         heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
         group = heartbeats.group
-        if topics & group.membership.subscribed():
+        if row.group_id not in checked and any(map(heartbeats.restore_hold.is_read, topics)):
             raise GroupNotEmpty(
                 f"group {row.group_id!r} has members that already read these topics here",
                 hint="stop them if the group should get the source's offsets",
             )
-        if not group.membership and (new := _settings_of(row, group.settings)) != group.settings:
-            context.change(row.group_id, [GroupAltered(new)])
+        checked.add(row.group_id)
+        if request.only_checks:
+            continue
+        _load_settings(context, heartbeats, row)
         _keep_alive(context, row.group_id, group)
         _store_progress(context, heartbeats, row)
+
+
+def _load_settings(
+    context: CoordinatorContext, heartbeats: HeartbeatHandler, row: GroupProgress
+) -> None:
+    """Give a group its settings, unless it has members that do not wait for this topic."""
+    group = heartbeats.group
+    new = _settings_of(row, group.settings)
+    if group.membership:
+        new = replace(new, group_mode=group.settings.group_mode)  # it cannot change under them
+    if new == group.settings:
+        return
+    if not group.membership or row.topic in group.membership.subscribed():
+        context.change(row.group_id, [GroupAltered(new)])
+        heartbeats.on_altered()
 
 
 def _known_rows(

@@ -62,6 +62,7 @@ class Reconciler:
         "_membership",
         "_names",
         "_overdue_ms",
+        "_restoring",
         "_revocations",
         "_sent",
         "_settings",
@@ -79,6 +80,7 @@ class Reconciler:
         self._settings = Settings()
         self._target: Target | None = None
         self._topics: Topics = {}
+        self._restoring: frozenset[str] = frozenset()
         self._names: dict[bytes, str] = {}
         self._unowned: set[PartitionKey] = set()
         self._deleted: list[PartitionKey] = []
@@ -128,11 +130,18 @@ class Reconciler:
         times = [time for time in (self._due_ms, self._overdue_ms) if time is not None]
         return min(times, default=None)
 
-    def on_deadline(self, topics: Topics, settings: Settings, now_ms: int) -> None:
+    def on_deadline(
+        self,
+        topics: Topics,
+        settings: Settings,
+        now_ms: int,
+        restoring: frozenset[str] = frozenset(),
+    ) -> None:
         """Compute a new target assignment if one is due.
 
         `topics` must include every existing topic that a member subscribes to. A missing topic is
-        treated as deleted, so never pass an incomplete view.
+        treated as deleted, so never pass an incomplete view. Nobody is assigned the topics in
+        `restoring`.
         """
         if self._membership.protocol == CLASSIC:
             self._target = self._due_ms = self._overdue_ms = None
@@ -146,14 +155,18 @@ class Reconciler:
                     if self._is_pending(revocation)
                 }
             )
-        is_of_other_mode = settings.group_mode != self._settings.group_mode
-        if self._due_ms is None or (now_ms < self._due_ms and not is_of_other_mode):
+        is_urgent = settings.group_mode != self._settings.group_mode
+        if restoring is not self._restoring and restoring != self._restoring:
+            self.note_change(now_ms)
+            is_urgent = True  # the old target could grant a partition that has been closed
+        if self._due_ms is None or (now_ms < self._due_ms and not is_urgent):
             return
         members = self._membership.members
         before = {member_id: self._assigned(member_id) for member_id in members}
         self._due_ms = None
         self._targeted_ms = now_ms
         self._settings = settings
+        self._restoring = restoring
         self._topics = dict(topics)
         self._names = {shape.topic_uuid: name for name, shape in topics.items()}
         self._target = {} if self._is_shared else self._next_target()
@@ -178,7 +191,7 @@ class Reconciler:
         }
         kept = {key: member_id for key, member_id in owners.items() if key not in before}
         current = kept | promised
-        subscriptions = {member_id: member.topics for member_id, member in members.items()}
+        subscriptions = {member_id: self._topics_of(member_id) for member_id in members}
         able = {one: names for one, names in subscriptions.items() if one not in self.hanging}
         wants_ranges = any(one.kafka and one.kafka.assignor == "range" for one in members.values())
         assign = in_ranges if wants_ranges else ASSIGNORS[self._settings.assignor]
@@ -326,7 +339,11 @@ class Reconciler:
 
     def _topics_of(self, member_id: str) -> tuple[str, ...]:
         member = self._membership.members.get(member_id)
-        return () if member is None else member.topics
+        if member is None:
+            return ()
+        if not self._restoring:
+            return member.topics
+        return tuple(name for name in member.topics if name not in self._restoring)
 
     def _is_pending(self, revocation: _Revocation) -> bool:
         return self._membership.owners.get(revocation[1]) == revocation[0]
@@ -334,7 +351,8 @@ class Reconciler:
     def _assigned(self, member_id: str) -> set[PartitionKey]:
         member = self._membership.members[member_id]
         if self._is_shared:
-            shapes = [self._topics[name] for name in member.topics if name in self._topics]
+            names = self._topics_of(member_id)
+            shapes = [self._topics[name] for name in names if name in self._topics]
             return {(shape.topic_uuid, n) for shape in shapes for n in range(shape.partitions)}
         target = self._target
         if target is None:

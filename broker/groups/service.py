@@ -34,6 +34,7 @@ from ringlog.broker.runtime.topic_tasks import TopicQueues
 from ringlog.client.errors import BrokerError, ErrorInfo
 from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupRequest
 from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.protocol.mirror import is_being_restored
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, dead_letter_owner
 from ringlog.registry.features import DEAD_LETTER_BATCHES
 from ringlog.registry.model import RegistryState, TopicState
@@ -78,6 +79,8 @@ class GroupService:
         self._topics: Mapping[str, TopicShape] = {}
         self._announced: Mapping[str, TopicShape] = {}
         """The topics at the last notification to coordinators. `topics()` may already be newer."""
+        self._restoring: frozenset[str] = frozenset()
+        self._announced_restoring: frozenset[str] = frozenset()
         self._uuids: frozenset[bytes] = frozenset()
         """The UUIDs of all topics, including those that are not online."""
         self.on_coordinator: Callable[[int, GroupCoordinator], None] = lambda *_: None
@@ -108,7 +111,8 @@ class GroupService:
         """Handle a change of topics or partition leaders."""
         self._ends.on_leaders_changed()
         before, self._announced = self._announced, self.topics()
-        if self._announced != before:
+        if self._announced != before or self._announced_restoring != self._restoring:
+            self._announced_restoring = self._restoring
             self._shards.on_topics_changed()
 
     def stop(self, error: BrokerError) -> None:
@@ -137,6 +141,7 @@ class GroupService:
         coordinator_context.records_deletions = lambda: records_deletions(self._site.current())
         if context.authorizer is not None:
             coordinator_context.member_refusal = context.authorizer.member_refusal
+        coordinator_context.restoring = self.restoring
         coordinator_context.deletes_idle_groups = context.config.deletes_idle_groups
         coordinator = GroupCoordinator(coordinator_context)
         self.on_coordinator(number, coordinator)
@@ -148,6 +153,9 @@ class GroupService:
         if view is not self._seen:
             self._seen = view
             self._uuids = frozenset(topic.topic_uuid for topic in view.topics.values())
+            self._restoring = frozenset(
+                name for name, topic in view.topics.items() if is_being_restored(topic.config)
+            )
             self._topics = {
                 name: TopicShape(
                     topic.topic_uuid, sum(not row.creating for row in topic.partitions)
@@ -156,6 +164,11 @@ class GroupService:
                 if topic.state is TopicState.ONLINE
             }
         return self._topics
+
+    def restoring(self) -> frozenset[str]:
+        """Return the topics that a restore has not finished, even if they are not online yet."""
+        self.topics()
+        return self._restoring
 
     def is_deleted(self, topic_uuid: bytes) -> bool:
         """Return True if the topic is gone. Without a registry connection, return False."""

@@ -23,6 +23,8 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
         state, config, now_ms = context.backup, context.config, context.runtime.now_ms()
         if request.turns_off:
             _turn_off(context)
+        if request.is_restoring:
+            state.restore_heard_ms = context.runtime.monotonic_ms()
         if request.damaged:
             _take_damage(context, request)
         state.accept(request.accepted)
@@ -36,11 +38,18 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
             state.check_error,
             state.expiry_error,
         )
+        notes = (
+            state.sharing,
+            *state.notes,
+            *state.damaged(listed=False),
+            *_needs_of_store(context),
+        )
         reply.send(
             replace(
                 status,
                 problems=tuple(filter(None, problems)),
-                notes=(*state.notes, *state.damaged(listed=False), *_needs_of_store(context)),
+                notes=tuple(filter(None, notes)),
+                is_shared=bool(state.sharing),
                 damaged=damaged,
                 losses=tuple(state.histories.losses.copy().values()),
                 checked_ms=state.checked_ms,

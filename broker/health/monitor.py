@@ -16,6 +16,7 @@ from ringlog.broker.groups.health import group_health
 from ringlog.broker.health.disk_watch import DiskWatch
 from ringlog.broker.health.progress import LeaderProgress
 from ringlog.broker.health.reports import ProblemReports
+from ringlog.broker.health.restores import restore_problems
 from ringlog.broker.health.wording import some_partitions
 from ringlog.broker.peers.gossip import Link
 from ringlog.broker.replicas.manager import PartitionManager
@@ -42,7 +43,18 @@ INDEX_WAIT_MS = 1_000
 GROUP_PASSES = 5
 """Groups that were not stuck are checked only in one of this many passes."""
 
-IMMEDIATE_KINDS = frozenset({"mirror", "backup", "backup_ended", "missing_topic", "certificate"})
+IMMEDIATE_KINDS = frozenset(
+    {
+        "mirror",
+        "backup",
+        "backup_ended",
+        "backup_shared",
+        "restore_running",
+        "restore_stopped",
+        "missing_topic",
+        "certificate",
+    }
+)
 """The kinds that `immediate_problems` finds."""
 
 
@@ -53,6 +65,9 @@ def immediate_problems(context: Context, site: SiteGuard) -> Iterator[Problem]:
         yield problem("mirror", DIFFERS + text)
     for text in context.backup.warnings(now_ms, context.config.backup_interval_ms):
         yield problem("backup_ended" if context.backup.may_be_off else "backup", text)
+    if context.backup.sharing:
+        yield problem("backup_shared", context.backup.sharing)
+    yield from restore_problems(context)
     for text in context.missing_topics.warnings(context.registry.view().topics):
         yield problem("missing_topic", text)
     me = context.broker_id

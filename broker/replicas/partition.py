@@ -38,6 +38,7 @@ from ringlog.client.errors import (
     RequestTimedOut,
     TransactionUnfinished,
 )
+from ringlog.client.protocol.mirror import RESTORE_ORIGIN
 from ringlog.replication.driver import Driver
 from ringlog.storage.errors import (
     BadTimestamp,
@@ -300,6 +301,11 @@ class Partition:
                 hint="try again in a moment",
             )
         settings = self.settings
+        if settings.import_source.startswith(RESTORE_ORIGIN):
+            raise Busy(
+                f"topic {self.key.topic!r} is being restored, and is read-only until that ends",
+                hint="ringlog cluster status shows whether the restore runs",
+            )
         if settings.import_source:
             raise Busy(
                 f"topic {self.key.topic!r} is being imported, and is read-only until that ends",

@@ -8,6 +8,7 @@ import itertools
 import logging
 import threading
 from collections.abc import Callable, Container, Iterable
+from typing import NamedTuple
 
 from ringlog.client.protocol.backup import (
     OVERDUE_INTERVALS,
@@ -27,6 +28,15 @@ def unit_of(key: str) -> str:
     """Return what is replaced if an object is damaged: a pack's span, or a checkpoint's number."""
     name = key.rpartition("/")[2]
     return name.rpartition("-")[0] or name.lstrip("0")
+
+
+class Wishes(NamedTuple):
+    """The tickets of the waiting requests that change whose store it is, or 0."""
+
+    reset: int = 0
+    stops_at_foreign: bool = False
+    """As in the request for that reset."""
+    claim: int = 0
 
 
 class HistoryState:
@@ -57,7 +67,7 @@ class HistoryState:
 class BackupState:
     """The state of the backup on this broker. Threads share it through single, atomic changes."""
 
-    def __init__(self) -> None:
+    def __init__(self) -> None:  # noqa: PLR0915  each field's docstring counts
         self.status = BackupStatus()
         self.due_from_ms = 0
         """While `status` is unknown, the time from which a complete checkpoint is overdue."""
@@ -66,16 +76,19 @@ class BackupState:
         """That of the last request that waits for a complete checkpoint."""
         self.renew_ticket = 0
         """That of the last request to replace all copies."""
-        self._reset_ticket = 0
-        """That of a waiting request to start anew in the present store."""
+        self._wishes = Wishes()
         self.complete_ticket = 0
         """That of the last round whose checkpoint was complete. Set after `status`."""
         self.stopped_ticket = 0
         """That of the last round that found the wrong store. Set after `status`."""
         self._asking = threading.Lock()
-        self._requests: dict[tuple[int, bool, bool], int] = {}
+        self._requests: dict[tuple[int, ...], int] = {}
         self.expiry_error = ""
         """Why expired objects could not be deleted. Only a success clears it."""
+        self.sharing = ""
+        """The warning if nothing expires, because another cluster may need the store."""
+        self.restore_heard_ms: int | None = None
+        """The monotonic time at which a restore onto this cluster last said that it runs."""
         self.notes: tuple[str, ...] = ()
         self.wake: Callable[[], None] = lambda: None
 
@@ -104,27 +117,31 @@ class BackupState:
 
     def ask(self, request: BackupRequest) -> int:
         """Ask for a round, and return the ticket, which is the same when a client asks again."""
-        key = (request.wanted_ms, request.is_full, request.is_reset)
+        key = (request.wanted_ms, request.is_full, request.is_reset, request.is_claim)
         with self._asking:  # or a round could answer this request without seeing that it is full
             ticket = self._requests.setdefault(key, next(self.tickets))
             if request.is_full:
                 self.renew_ticket = max(self.renew_ticket, ticket)
                 if request.is_reset:
-                    self._reset_ticket = ticket
+                    self._wishes = self._wishes._replace(
+                        reset=ticket, stops_at_foreign=request.stops_at_foreign
+                    )
+            if request.is_claim:
+                self._wishes = self._wishes._replace(claim=ticket)
             self.wanted_ticket = max(self.wanted_ticket, ticket)
         if len(self._requests) > MAX_REQUESTS:
             del self._requests[next(iter(self._requests))]
         self.wake()
         return ticket
 
-    def begin_round(self) -> tuple[int, int]:
-        """Return the round's ticket, and that of a request to start anew, or 0."""
+    def begin_round(self) -> tuple[int, Wishes]:
+        """Return the round's ticket, and what waiting requests ask of it."""
         with self._asking:
-            reset_ticket = self._reset_ticket
+            wishes = self._wishes
             # A client that still waits asks again.
             self.wanted_ticket = 0
-            self._reset_ticket = 0
-            return next(self.tickets), reset_ticket
+            self._wishes = Wishes()
+            return next(self.tickets), wishes
 
     def is_listed(self, key: str) -> bool:
         """Return True if the newest checkpoint needs an object, or its pages may list it."""

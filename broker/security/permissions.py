@@ -139,7 +139,15 @@ def _copied_owner(request: g.PrepareGroupRequest) -> list[Need]:
 
 
 def _changes_backup(request: BackupRequest) -> bool:
-    return bool(request.wanted_ms or request.damaged or request.turns_off or request.accepted)
+    return any(
+        (
+            request.wanted_ms,
+            request.damaged,
+            request.turns_off,
+            request.accepted,
+            request.is_restoring,
+        )
+    )
 
 
 def _finishes_dead_letters(request: g.SettleRequest | g.CommitOffsetsRequest) -> bool:

@@ -9,6 +9,9 @@ MAX_DAMAGED = 1_000
 """The most objects that one request may report."""
 MAX_CAUSE = 400
 """The most characters of a fault in such a report."""
+MAX_FOREIGN = 10
+"""The most checkpoints of other writers that a status lists."""
+RESTORE_REPORT_MS = 2_000
 _SHOWN_RANGES = 3
 TIERED_SPACE_HINT = "for a tiered topic, lower only local.retention.* and check the object store"
 """Follows advice to lower the retention, which would delete a history before it frees any disk."""
@@ -85,6 +88,12 @@ class BackupRequest(Message):
     """On a controller without a store, record that the backup has stopped on purpose."""
     accepted: tuple[HistoryLoss, ...] = ()
     """Losses from the status that the next round may make final."""
+    is_restoring: bool = False
+    """Sent every `RESTORE_REPORT_MS` by a restore onto this cluster, to show that it runs."""
+    stops_at_foreign: bool = False
+    """With `is_reset`, change nothing if the store ends with checkpoints of another writer."""
+    is_claim: bool = False
+    """With `wanted_ms`, state that no clone or original of this cluster needs the store."""
 
 
 class BackupStatus(Message):
@@ -117,3 +126,7 @@ class BackupStatus(Message):
     """Whether a complete checkpoint began after `wanted_ms` was first sent. None before 0.6.0."""
     losses: tuple[HistoryLoss, ...] = ()
     """What tiered topics have lost. Each is also among `damaged`."""
+    foreign: tuple[tuple[Int64, Int64], ...] = ()
+    """The number and time of the last checkpoints, if this cluster did not write them."""
+    is_shared: bool | None = None
+    """Whether nothing expires, because another cluster may need the store. None before 0.8.0."""

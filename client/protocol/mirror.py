@@ -5,6 +5,7 @@ and the other the standby. `Site` and `Lineage` are also stored as JSON in inter
 so their field names are a stored format.
 """
 
+from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Literal
 
@@ -25,6 +26,8 @@ MIRROR_SETTINGS = (SITE_SETTING, LINEAGE_SETTING, DELETIONS_SETTING)
 
 IMPORT_SOURCE = "import.source"
 """The topic setting that names the source of a running import, and keeps producers out."""
+RESTORE_ORIGIN = "backup "
+"""The start of `import.source` in a topic that is being restored. No group reads such a topic."""
 IMPORT_FINISHED = "import.finished"
 """The source of the last import, and the sum of the end offsets that it left."""
 IMPORTING = 0
@@ -351,6 +354,8 @@ class ImportGroupsRequest(Message):
 
     A group that is left with nothing is deleted.
     """
+    only_checks: bool = False
+    """With site version 0, store nothing. Brokers before 0.8.0 ignore this."""
 
 
 class ExportAccessRequest(Message):
@@ -378,3 +383,8 @@ class ReportDifferencesRequest(Message):
     count: Int64
     differences: list[str]
     """The first of them, in words."""
+
+
+def is_being_restored(config: Mapping[str, str]) -> bool:
+    """Return True for the settings of a topic whose restore has begun, and not ended."""
+    return config.get(IMPORT_SOURCE, "").startswith(RESTORE_ORIGIN)

@@ -1,10 +1,12 @@
 """A restore onto brokers that have clients, or that differ from the source's."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
 import confluent_kafka as kafka
 import pytest
 
 from ringlog.client import Admin
-from ringlog.copying.target import Target
 from ringlog.testing import LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.backup.conftest import contents
@@ -33,31 +35,51 @@ def test_a_kafka_producer_continues_in_a_restored_topic(site):
         assert [one[4] for one in contents(source)[0]] == [b"saved", b"new"]
 
 
-def test_running_consumers_do_not_cost_a_group_its_progress(site, monkeypatch):
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_a_running_consumer_continues_from_its_restored_progress(site, mode, is_recreated):
     with site.source() as source, Admin(source.address) as admin:
         make_topic(source.address, "t", 2)
-        work(source, 2)
+        with consumer_of(source.address, "t", group_id="g", group_mode=mode) as consumer:
+            consumer.run(lambda _: None, until_end=True)
+        admin.alter_group("g", max_attempts=17)
         fill(source.address, "t", 1)
+        at = site.now(source)["time_ms"]
+        admin.alter_group("g", max_attempts=3)
+        admin.delete_topic("t")
+        admin.create_topic("other")
+        if is_recreated:
+            admin.create_topic("t")
+        with (
+            consumer_of(source.address, group_id="g", group_mode=mode) as consumer,
+            ThreadPoolExecutor() as pool,
+        ):
+            consumer.subscribe(pattern="t|other")
+            until(lambda: consumer.poll(0.05) or admin.describe_group("g").state == "stable")
+            first = pool.submit(until, lambda: consumer.poll(0.05))
+            site.restore(source, "--topics", "t", "--at", at)
+            assert [one.offset for one in first.result()] == [2]
+            if is_recreated:
+                assert admin.describe_group("g").settings["max_attempts"] == 17
+            assert "nothing was changed" in site.restore(
+                source, "--topics", "t", "--at", at, code=3
+            )
+
+
+def test_no_record_is_restored_while_a_classic_kafka_member_has_a_position(site, monkeypatch):
+    monkeypatch.setattr("ringlog.copying.target.READER_POLLS", 2)
+    address = f"{HOST}:{free_port()}"
+    with site.source(kafka_listen=address) as source, Admin(source.address) as admin:
+        make_topic(source.address, "t", 2)
+        work(source, 2)
         site.now(source)
-
-        def start():
-            consumer = consumer_of(source.address, "t", group_id="g", max_attempts=1)
-            until(lambda: admin.describe_group("g").members)
-            return consumer
-
-        def start_first(target, rows):
-            with start():
-                return write_groups(target, rows)
-
-        with start():
-            admin.delete_topic("t")
-            assert "nothing was changed" in site.restore(source, "--topics", "t", code=3)
-            assert "t" not in admin.list_topics()
-        write_groups = Target.write_groups
-        with monkeypatch.context() as patch:
-            patch.setattr(Target, "write_groups", start_first)
+        admin.delete_topic("t")
+        admin.create_topic("t")
+        with closing(kafka.Consumer({"bootstrap.servers": address, "group.id": "g"})) as consumer:
+            consumer.subscribe(["t"])
+            until(lambda: consumer.poll(0.05) or consumer.assignment())
             assert "stay closed" in site.restore(source, "--topics", "t", code=3)
-        assert admin.describe_topic("t").config["import.source"]
+        assert admin.describe_topic("t").partitions[0].log_end == 0
         site.now(source)  # it has the unfinished topic, which must not be chosen
         site.restore(source, "--topics", "t")
         assert admin.describe_group("g").partitions[0].committed == 2

@@ -1,6 +1,8 @@
 """Recognising the store, uploading to it, and deleting from it."""
 
+import io
 import json
+import re
 import shutil
 import threading
 
@@ -84,6 +86,40 @@ def test_a_cluster_stops_when_its_clone_has_written(site):
     with site.source() as source:
         assert "a copy of it" in site.run("backup", "now", "-b", source.address)[1]
         assert site.run("backup", "verify", "-b", source.address)[0] == 1
+
+
+def test_a_reset_shows_foreign_checkpoints_and_asks(site, monkeypatch):
+    def answering(text, command, broker):
+        monkeypatch.setattr("sys.stdin", io.StringIO(text))
+        return site.run("backup", command, "-b", broker.address)
+
+    with site.source() as source:
+        site.now(source)
+    shutil.copytree(site.folder / "source", site.folder / "clone")
+    with site.source() as source:
+        last = site.now(source)["checkpoint"]
+        with type(source)(site.folder / "clone", object_store=site.url) as clone:
+            hint = site.run("backup", "now", "-b", clone.address)[1]
+            assert hint.index("a store of its own") < hint.index("backup reset")
+            for answer, wanted in (("", 2), ("n\n", 1)):
+                code, text = answering(answer, "reset", clone)
+                assert code == wanted
+                assert re.search(rf"checkpoint {last} at \S+, 0:\d\d:\d\d ago", text)
+                assert "checkpoint 1 at" not in text
+            assert answering("y\n", "claim", clone)[0] == 3
+            assert site.now(source)["is_shared"]
+            assert answering("", "reset", source)[0] == 0
+            assert answering("y\n", "reset", clone)[0] == 0
+            assert site.now(clone)["is_shared"]
+
+
+def test_a_clone_needs_no_consent_in_an_empty_store(site):
+    with site.source() as source:
+        site.now(source)
+    folder = shutil.copytree(site.folder / "source", site.folder / "clone")
+    with type(source)(folder, object_store=(site.folder / "own").as_uri()) as clone:
+        assert site.run("backup", "reset", "-b", clone.address)[0] == 0
+        assert not site.now(clone)["is_shared"]
 
 
 def test_uploads_overlap_and_no_checkpoint_lists_a_pack_that_failed(site, monkeypatch):

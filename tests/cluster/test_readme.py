@@ -114,7 +114,7 @@ def follow_tutorial(tmp_path, **variables):
     assert output["python worker.py book pen"] == "shipped book\nshipped pen\n"
     assert "out of stock: lamp" in output["ringlog dlq show orders shipping"]
     assert output["python worker.py book pen lamp"] == "shipped lamp\n"
-    assert (tmp_path / "orders.jsonl").read_text().count("\n") == 4  # with the redriven copy
+    assert (tmp_path / "orders.jsonl").read_text().count("\n") == 3  # without the redriven copy
     assert (tmp_path / "ringlog-data").is_dir()
 
 

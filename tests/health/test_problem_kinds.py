@@ -19,6 +19,7 @@ from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.cluster_info import ClusterStatus
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.protocol.groups import PrepareGroupRequest
 from ringlog.client.protocol.health import KINDS, STUCK, WARNING
 from ringlog.client.protocol.mirror import AlterSiteRequest, ReportDifferencesRequest, Site
@@ -468,6 +469,36 @@ def upgrade_after_the_backup_was_ended(stage):
     records.append(BackupRecord(checkpoint=7, writers=("ab",)))  # as release 0.4.0 leaves it
     yield
     assert main(["backup", "off", "-b", stage.address]) == 0
+
+
+@scenario("backup_shared")
+def find_the_note_of_a_clone(stage):
+    store = stage.folder / "store"
+    admin = stage.start(object_store=store.as_uri())
+    assert main(["backup", "now", "-b", stage.address]) == 0
+    yield admin
+    next(store.glob("*/probe")).with_name("shared").touch()
+    assert main(["backup", "now", "-b", stage.address]) == 0
+    yield
+    assert main(["backup", "claim", "--yes", "-b", stage.address]) == 0
+
+
+@scenario("restore_stopped")
+def abandon_a_restore(stage):
+    yield (admin := stage.start())
+    admin.alter_topic("t", {"import.source": "backup 1"})
+    yield
+    admin.delete_topic("t")
+
+
+@scenario("restore_running")
+def finish_a_restore(_):
+    yield (bench := Bench())
+    bench.request(m.ApiKey.BACKUP, BackupRequest(is_restoring=True), BackupStatus)
+    bench.create("closed")
+    bench.alter("closed", import_source="backup 1")
+    yield
+    bench.alter("closed", import_source=None)
 
 
 def alter_site(bench, site):

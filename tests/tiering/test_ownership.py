@@ -47,8 +47,12 @@ def staging(site, **settings):
 
 
 def reset(site, broker):
-    code, text = site.run("backup", "reset", "--timeout", 60, "-b", broker.address)
+    code, text = site.run("backup", "reset", "--yes", "--timeout", 60, "-b", broker.address)
     return code, " ".join(text.split())
+
+
+def claim(site, broker):
+    assert site.run("backup", "claim", "--yes", "-b", broker.address)[0] == 0
 
 
 def accept(site, broker):
@@ -78,6 +82,7 @@ def test_the_records_of_a_copy_are_listed_and_never_served(site, records, expire
         fill(copy, range(300, 400), word=b"staging")
         offload(copy)
         if expires:
+            claim(site, copy)
             expire_all(site, copy)
     with start(site, backup_retention_ms=1000) as broker:
         fill(broker, range(300, 440))
@@ -91,8 +96,33 @@ def test_the_records_of_a_copy_are_listed_and_never_served(site, records, expire
         assert found == [value_of(p, n) for p in (0, 1) for n in range(440)]
 
 
+@pytest.mark.parametrize("sign", ["copied or moved", "has tried to use the store"])
+def test_a_clone_deletes_nothing_that_the_original_needs(site, monkeypatch, request, sign):
+    is_snapshot = sign != "copied or moved"
+    if is_snapshot:
+        monkeypatch.setattr("ringlog.broker.backup.clones.place_of", lambda _: "the same")
+    records = request.getfixturevalue("records")
+    before = packs(site)
+    with staging(site, backup_retention_ms=1000) as clone:
+        site.now(clone)
+        if is_snapshot:
+            with start(site) as broker:
+                assert site.run("backup", "now", "-b", broker.address)[0] == 3
+        alter(clone, {"retention.ms": "1"})
+        rounds_until(clone, lambda: all(row.log_start == 300 for row in rows(clone)))
+        expired_ms = site.now(clone)["time_ms"] + 2_000
+        rounds_until(clone, lambda: ask(clone.address).time_ms > expired_ms)
+        assert sign in problems(clone)
+    assert set(packs(site)) >= set(before)
+    with start(site) as broker:
+        assert reset(site, broker)[0] == 0
+        assert contents(broker) == records
+        assert not ask(broker.address).is_shared
+
+
 def test_what_a_copy_has_deleted_from_the_store_is_reported(site, records):
     with staging(site, backup_retention_ms=1000) as copy:
+        claim(site, copy)
         alter(copy, {"retention.ms": "1"})
         rounds_until(copy, lambda: not packs(site))
     with start(site) as broker:
@@ -102,13 +132,21 @@ def test_what_a_copy_has_deleted_from_the_store_is_reported(site, records):
             fetch(broker, 0)
 
 
-def test_a_registry_that_went_back_takes_up_the_history_that_the_logs_rely_on(site, records):
+@pytest.mark.parametrize("has_clone", [False, True])
+def test_a_registry_that_went_back_takes_up_the_history_that_the_logs_rely_on(
+    site, records, has_clone
+):
     data = site.folder / "source" / "data"
     old = {name: (data / name).read_bytes() for name in ("registry.json", "backup.json")}
     with start(site) as broker:
         fill(broker, range(300, 500))
         offload(broker)
         before = contents(broker)
+    if has_clone:
+        with staging(site) as clone:
+            alter(clone, {"retention.ms": "1"})
+            rounds_until(clone, lambda: all(row.log_start == 500 for row in rows(clone)))
+            site.now(clone)
     for name, text in old.items():
         (data / name).write_bytes(text)
     with start(site) as broker:

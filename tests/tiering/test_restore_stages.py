@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client import Admin, Consumer
 from ringlog.copying.restore import Restore
-from ringlog.copying.target import ImportRefused
+from ringlog.copying.target import ImportRefused, Target
 from tests.backup.conftest import contents
 from tests.fixtures import clients
 from tests.fixtures.broker import InProcessBroker
@@ -29,7 +29,7 @@ def test_live_topics_open_first_and_may_be_used_before_the_restore_is_repeated(s
         def committed(group):
             return {row.topic: row.committed for row in admin.describe_group(group).partitions}
 
-        assert "keep these groups stopped: audit;" in site.restore(target, code=6)
+        assert "these groups wait for them: audit;" in site.restore(target, code=6)
         assert committed("billing") == {"orders": 3}
         assert admin.describe_topic("t").config["import.source"]
         clients.fill(target.address, "orders", 2)
@@ -91,8 +91,13 @@ def test_a_run_from_a_later_checkpoint_brings_the_progress_in_open_topics(site):
         assert [row.committed for row in admin.describe_group("billing").partitions] == [3]
 
 
+@pytest.fixture(params=[True, False], ids=["0.8.0", "begun on 0.7.0"])
+def groups_wait(request):
+    return request.param
+
+
 @pytest.fixture
-def half_restored(site, monkeypatch):
+def half_restored(site, monkeypatch, groups_wait):
     """A broker with users, on which `orders` is open and `t` is not."""
     with site.source(SecuredBroker) as old:
         monkeypatch.setenv("RINGLOG_CREDENTIALS", str(old.admin_key))
@@ -104,7 +109,9 @@ def half_restored(site, monkeypatch):
         old.add_user("by-topic", "read", topic="t", group="*")
         site.now(old)
     with SecuredBroker(site.folder / "new", broker_key=str(old.broker_key)) as new:
-        restore_first_stage(site, new)
+        with monkeypatch.context() as patch:
+            patch.setattr(Target, "supports", lambda *_: groups_wait)
+            restore_first_stage(site, new)
         yield new
 
 
@@ -113,10 +120,12 @@ def rules_of(broker):
         return {(one.user, one.pattern) for one in admin.list_acls()}
 
 
-def test_the_rights_for_a_closed_topic_and_its_groups_come_with_its_progress(site, half_restored):
+def test_rights_are_held_back_only_where_groups_do_not_wait(site, half_restored, groups_wait):
     early = rules_of(half_restored)
     site.restore(half_restored)
-    assert rules_of(half_restored) - early == {("by-group", "audit"), ("by-topic", "t")}
+    late = set() if groups_wait else {("by-group", "audit"), ("by-topic", "t")}
+    assert rules_of(half_restored) - early == late
+    assert len(early | late) == 6
 
 
 def test_the_next_run_does_not_bring_back_what_was_revoked_meanwhile(site, half_restored):

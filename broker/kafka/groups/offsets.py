@@ -332,6 +332,9 @@ async def committed_in(
     unstable: set[tuple[str, int]] = set()
     try:
         context = coordinator_of(call, group_id, Operation.DESCRIBE).context
+        if not context.restoring().isdisjoint(topic.name for topic in asked or ()):
+            # Without its offsets, the client would start afresh. It retries this error instead.
+            raise Refused(Code.COORDINATOR_LOAD_IN_PROGRESS)
         # A hold may end while the request waits, after its offsets have been read.
         unstable = _held_in(context, group_id) if stable else unstable
         request = native.FetchCommittedRequest(group_id)

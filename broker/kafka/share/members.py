@@ -163,7 +163,7 @@ def _set_start_offsets(coordinator: GroupCoordinator, group_id: str, topics: Ite
     group = handlers.heartbeats.group
     is_complete = True
     for name in topics:
-        if (shape := context.topics().get(name)) is None:
+        if (shape := context.topics().get(name)) is None or name in context.restoring():
             continue
         for number in range(shape.partitions):
             key = (shape.topic_uuid, number)

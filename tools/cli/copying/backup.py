@@ -16,6 +16,7 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import (
     MAX_DAMAGED,
+    MAX_FOREIGN,
     OVERDUE_INTERVALS,
     BackupRequest,
     BackupStatus,
@@ -154,15 +155,64 @@ def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: b
 @command.command()
 @bootstrap_option
 @timeout_option
+@click.option("--yes", is_flag=True, help="Do not ask before continuing another writer's backup.")
 @json_option
-def reset(bootstrap_servers: str | None, timeout: float, *, as_json: bool) -> None:
+def reset(bootstrap_servers: str | None, timeout: float, *, yes: bool, as_json: bool) -> int:
     """Start anew in a store that is empty, older, or written by someone else.
 
     First make sure that it is the right store, and that it is mounted. All records are copied
-    again. The checkpoints that it has stay until they expire.
+    again. The checkpoints that it has stay until they expire. If this cluster did not write the
+    last ones, the command lists them and asks.
     """
-    request = BackupRequest(is_full=True, is_reset=True)
-    _print_status(_await_checkpoint(bootstrap_servers, request, timeout), as_json=as_json)
+    request = BackupRequest(is_full=True, is_reset=True, stops_at_foreign=True)
+    found = _await_checkpoint(bootstrap_servers, request, timeout)
+    if found.foreign:
+        _show_foreign(found)
+        if not (yes or is_confirmed("Take this store over?")):
+            say("nothing was changed")
+            return Exit.FAILED
+        request.stops_at_foreign = False
+        found = _await_checkpoint(bootstrap_servers, request, timeout)
+    _print_status(found, as_json=as_json)
+    return Exit.DONE
+
+
+def _show_foreign(found: BackupStatus) -> None:
+    say(f"{found.object_store} ends with checkpoints that this cluster does not remember writing:")
+    for number, written_ms in found.foreign:
+        age = timedelta(seconds=max(0, found.now_ms - written_ms) // 1000)
+        say(f"  checkpoint {number} at {time_of(written_ms)}, {age} ago")
+    if len(found.foreign) == MAX_FOREIGN:
+        say("  and perhaps earlier ones")
+    say(
+        "If this cluster is a clone, give it a store of its own with object_store. A reset stops "
+        "the other cluster's backup, and a restore then brings back this cluster's records."
+    )
+
+
+@command.command()
+@bootstrap_option
+@timeout_option
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@json_option
+def claim(bootstrap_servers: str | None, timeout: float, *, yes: bool, as_json: bool) -> int:
+    """State that no other cluster needs this backup, so that its objects expire again.
+
+    Nothing expires once a data directory has been copied or moved, or a clone has used the store.
+    """
+    found = _status_of(bootstrap_servers)
+    if found.is_shared is None:
+        raise UnsupportedVersion("the controller is too old for this", hint="upgrade it")
+    question = (
+        f"Let this cluster delete what it no longer needs in {escape_text(found.object_store)}? "
+        "If it is a clone, that can be the only copy of the original's records."
+    )
+    if not (yes or is_confirmed(question)):
+        say("nothing was changed")
+        return Exit.FAILED
+    found = _await_checkpoint(bootstrap_servers, BackupRequest(is_claim=True), timeout)
+    _print_status(found, as_json=as_json)
+    return Exit.FAILED if found.is_shared else Exit.DONE
 
 
 @command.command()
@@ -201,7 +251,10 @@ def _await_checkpoint(servers: str | None, request: BackupRequest, timeout: floa
         request.wanted_ms = ask(client, BackupRequest()).now_ms + 1
         time.sleep(0.002)
         while not _is_done(request, found := ask(client, request)) or found.damaged:
-            if found.stopped_ms >= request.wanted_ms and not request.is_reset:
+            is_stopped = found.stopped_ms >= request.wanted_ms
+            if is_stopped and found.foreign and request.stops_at_foreign:
+                break
+            if is_stopped and not request.is_reset:
                 raise ImportRefused(found.problems[0])
             if found.losses and found.time_ms >= request.wanted_ms:  # waiting cannot heal these
                 raise ImportRefused(found.losses[0].describe())

@@ -1,7 +1,16 @@
 """`ringlog restore`: bring back a cluster's contents, or some topics, from its backup."""
 
+import threading
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+
 import click
 
+from ringlog.client.errors import RinglogError
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import AT_CONTROLLER
+from ringlog.client.protocol.backup import RESTORE_REPORT_MS, BackupRequest
+from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.formats import SKIP_HINT, time_of
 from ringlog.copying.restore import Choice, Restore
 from ringlog.copying.selection import Selection, find_archive
@@ -94,6 +103,7 @@ def command(  # noqa: PLR0913  one for each option
     Without --topics, users and ACLs are restored too. The target may have any number of brokers. A
     topic that holds other records is never changed. Run the same command again to continue after an
     interruption. Tiered topics are copied last, and the others open without waiting for them.
+    Groups wait for each topic until their progress is back.
 
     Exit codes: 0 everything is back; 1 a part is missing or out of date; 3 refused; 6 an object is
     missing or corrupt.
@@ -114,7 +124,8 @@ def command(  # noqa: PLR0913  one for each option
             warnings.append(text)
             say(f"warning: {text}")
 
-    with Target(client_config(target, "--target", credentials)) as written:
+    connection = client_config(target, "--target", credentials)
+    with Target(connection) as written:
         archive = find_archive(url, cluster, topics, target=written)
         selection = Selection(archive, at, topics, warn)
         restore = Restore(selection, written, choice, warn)
@@ -124,7 +135,7 @@ def command(  # noqa: PLR0913  one for each option
             warn(text)
         if not offset_gap and not suffix:
             say(_REUSED_OFFSETS)
-        _run(restore, dry_run=dry_run)
+        _run(restore, connection, dry_run=dry_run)
     if as_json:
         print_json({**_summary(selection, restore), "warnings": warnings, "dry_run": dry_run})
     else:
@@ -132,15 +143,41 @@ def command(  # noqa: PLR0913  one for each option
     return Exit.DAMAGED if restore.is_damaged else Exit.FAILED if restore.problems else Exit.DONE
 
 
-def _run(restore: Restore, *, dry_run: bool) -> None:
+def _run(restore: Restore, connection: ClientConfig, *, dry_run: bool) -> None:
     known = len(restore.problems)
     if dry_run:
         restore.find_absent_packs()
     else:
-        with progress_of("restoring") as on_progress:
+        with _reporting(connection), progress_of("restoring") as on_progress:
             restore.run(on_progress, say)
     for text in restore.problems[known:]:
         say(f"problem: {text}")
+
+
+@contextmanager
+def _reporting(connection: ClientConfig) -> Iterator[None]:
+    """Keep telling the controller that a restore runs. A failed report only affects the status."""
+    has_ended = threading.Event()
+
+    def report() -> None:
+        with suppress(RinglogError):
+            client.call(
+                AT_CONTROLLER, BackupRequest(is_restoring=True), timeout_ms=RESTORE_REPORT_MS
+            )
+
+    def keep_reporting() -> None:
+        while not has_ended.wait(RESTORE_REPORT_MS / 1000):
+            report()
+
+    with closing(Client(connection)) as client:
+        report()
+        thread = threading.Thread(target=keep_reporting, name="ringlog-restore", daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            thread.join()
 
 
 def _last_line(restore: Restore, *, dry_run: bool) -> str:

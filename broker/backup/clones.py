@@ -1,0 +1,49 @@
+"""Keeps a cluster and its clone from deleting each other's objects.
+
+A clone has the original's id, and so its folders in the store. Neither knows which one it is, and
+whichever writes first continues the backup. It deletes nothing while there is a sign of the other:
+
+- Its data directory is not where it was. That also works while the original is stopped.
+- The store has a note, which a cluster leaves when it finds checkpoints that it did not write.
+  That also works for a snapshot of a whole machine, in which no directory has moved.
+
+A cluster that was moved looks like a clone, so only an operator ends this, with a *claim*.
+"""
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from ringlog.registry.backup_record import BackupRecord
+
+CLONE_PREFIX = "clone-"
+"""Begins the writer ids of a cluster that may be a clone."""
+MAX_PLACES = 64
+
+
+def place_of(directory: str) -> str:
+    """Return a text that changes if a directory is copied. Host names change too often to count."""
+    path = Path(directory).resolve()
+    return f"{path.stat().st_ino} {path.as_uri()}"
+
+
+def with_place(record: BackupRecord, directory_id: str, place: str) -> BackupRecord:
+    """Return the record for a controller whose data directory is in this place."""
+    places = dict(list(record.places.items())[-MAX_PLACES:])
+    has_moved = places.pop(directory_id, place) != place
+    places[directory_id] = place
+    return replace(record, places=places, may_be_clone=record.may_be_clone or has_moved)
+
+
+def sharing_warning(record: BackupRecord, *, has_note: bool) -> str:
+    """Return why nothing may be deleted from the store, or ""."""
+    if record.may_be_clone:
+        why = "this cluster's data has been copied or moved, so its original may need them"
+    elif has_note:
+        why = "another cluster with this id has tried to use the store, and may need them"
+    else:
+        return ""
+    return (
+        f"the backup deletes no expired objects: {why}; give a clone a store of its own, and once "
+        "no other cluster needs this one, run ringlog backup claim"
+    )

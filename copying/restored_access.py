@@ -1,0 +1,104 @@
+"""Adds the users and ACLs of a checkpoint to the target of a restore.
+
+Brokers before 0.8.0 let groups read a topic that is being restored. For them, the rules that allow
+reading only closed topics or their groups are *held back* until those topics open. Release 0.7.0
+always did that, so a run that continues one of its restores has such rules to add too.
+"""
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+
+from msgspec.structs import astuple
+
+from ringlog.client.errors import (
+    UserExists,
+)
+from ringlog.client.network.requests import AT_CONTROLLER
+from ringlog.client.protocol import access as a
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.chunking import chunk_slices
+from ringlog.copying.target import TIMEOUT_MS, Target
+from ringlog.registry.access import AccessState, Operation, Resource, Rule
+
+Waiting = Mapping[Resource, tuple[set[str], set[str]]]
+"""For topics and for groups, the names that must wait, and those that are ready."""
+
+
+class RestoredAccess:
+    """The users and ACLs of one run."""
+
+    def __init__(
+        self, access: AccessState, target: Target, on_problem: Callable[[str], None]
+    ) -> None:
+        self._access = access
+        self._target = target
+        self._on_problem = on_problem
+        self._rules_to_add: list[Rule] | None = None
+        """None until the users have been added."""
+
+    def add_denials(self) -> None:
+        """Give the users that the target has already their denials, before there are records."""
+        access = self._access
+        denials = [rule for rule in access.rules if rule.effect == "deny"]
+        if denials:
+            present = access.users.keys() & {one.name for one in self._target.admin.list_users()}
+            same = set(filter(self._add_user, present))
+            self._add_rules([rule for rule in denials if rule.user in same])
+
+    def add_users(self, waiting: Waiting) -> None:
+        """Add the users with their ACLs, except for those that are held back."""
+        if self._rules_to_add is None:
+            self._rules_to_add = self._rules_of_users(self._access.users)
+        elif self._rules_to_add:  # a user may have been removed since the last stage
+            present = {one.name for one in self._target.admin.list_users()}
+            self._rules_to_add = [rule for rule in self._rules_to_add if rule.user in present]
+        held = _held_back(self._rules_to_add, waiting)
+        self._add_rules([rule for rule in self._rules_to_add if rule not in held])
+        self._rules_to_add = held
+
+    def _rules_of_users(self, names: Collection[str]) -> list[Rule]:
+        """Add users, and return their rules. One that differs on the target is left as it is."""
+        added = set(filter(self._add_user, names))
+        for name in names:
+            if name not in added:
+                self._on_problem(
+                    f"user {name!r} differs on the target, and keeps its keys and ACLs there"
+                )
+        rules = (rule for rule in self._access.rules if rule.user in added)
+        # The denials come first, so that no user ever has more rights than it had.
+        return sorted(rules, key=lambda rule: rule.effect == "allow")
+
+    def resume(self, waiting: Waiting, warn: Callable[[str], None]) -> None:
+        """Find what the interrupted run has yet to add. Any other missing rule was revoked."""
+        users = self._access.users.keys()
+        present = {one.name for one in self._target.admin.list_users()} if users else set()
+        for name in sorted(users - present):
+            warn(f"user {name!r} was removed after it was restored, and is not added again")
+        self._rules_to_add = _held_back(self._rules_of_users(sorted(users & present)), waiting)
+
+    def _add_user(self, name: str) -> bool:
+        """Return False if the target has another user of this name."""
+        user = self._access.users[name]
+        scram = [a.ScramVerifier(*astuple(one)) for one in user.scram]
+        body = a.AlterUserRequest(name, create=True, timeout_ms=TIMEOUT_MS, quota=user.quota)
+        body.public_keys, body.scram = list(user.public_keys), scram
+        try:
+            self._target.call(AT_CONTROLLER, body).expect(m.Done)
+        except UserExists:
+            return False
+        return True
+
+    def _add_rules(self, rules: Sequence[Rule]) -> None:
+        acls = [a.Acl(*map(str, astuple(rule))) for rule in rules]
+        for part in chunk_slices(acls) if acls else ():
+            change = a.AlterAclsRequest(acls[part], [], TIMEOUT_MS)
+            self._target.call(AT_CONTROLLER, change).expect(m.Done)
+
+
+def _held_back(rules: Sequence[Rule], waiting: Waiting) -> list[Rule]:
+    def must_wait(rule: Rule) -> bool:
+        closed, ready = waiting.get(rule.resource, ((), ()))
+        allows = partial(rule.applies, Operation.READ, rule.resource)
+        return any(map(allows, closed)) and not any(map(allows, ready))
+
+    return [rule for rule in rules if rule.effect == "allow" and must_wait(rule)]
