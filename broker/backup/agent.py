@@ -75,7 +75,7 @@ class BackupAgent:
         threads: Threads,
         place: str = "",
     ) -> None:
-        """`place` is that of the data directory, from `clones.place_of`."""
+        """`place` is that of the data directory, from `storage.portable.place_of`."""
         self._place = place
         self._threads = threads
         self._context = context

@@ -10,8 +10,6 @@ whichever writes first continues the backup. It deletes nothing while there is a
 A cluster that was moved looks like a clone, so only an operator ends this, with a *claim*.
 """
 
-from pathlib import Path
-
 from msgspec.structs import replace
 
 from ringlog.registry.backup_record import BackupRecord
@@ -19,12 +17,6 @@ from ringlog.registry.backup_record import BackupRecord
 CLONE_PREFIX = "clone-"
 """Begins the writer ids of a cluster that may be a clone."""
 MAX_PLACES = 64
-
-
-def place_of(directory: str) -> str:
-    """Return a text that changes if a directory is copied. Host names change too often to count."""
-    path = Path(directory).resolve()
-    return f"{path.stat().st_ino} {path.as_uri()}"
 
 
 def with_place(record: BackupRecord, directory_id: str, place: str) -> BackupRecord:

@@ -95,9 +95,8 @@ def _topic_health(context: CoordinatorContext, names: list[str]) -> Health | Non
                 "stuck", why, f"create it with {shell_command('ringlog topic create', name)}"
             )
     waits = None
-    restoring = context.restoring()
     for name in names:
-        if name in restoring:
+        if name in context.restoring():
             why = f"topic {name!r} is being restored, and no group reads it until that has finished"
             waits = Health("waiting", why, "ringlog cluster status shows whether the restore runs")
             continue

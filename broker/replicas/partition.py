@@ -301,17 +301,8 @@ class Partition:
                 hint="try again in a moment",
             )
         settings = self.settings
-        if settings.import_source.startswith(RESTORE_ORIGIN):
-            raise Busy(
-                f"topic {self.key.topic!r} is being restored, and is read-only until that ends",
-                hint="ringlog cluster status shows whether the restore runs",
-            )
         if settings.import_source:
-            raise Busy(
-                f"topic {self.key.topic!r} is being imported, and is read-only until that ends",
-                hint="let ringlog import finish, or give it up with "
-                + shell_command("ringlog topic alter", self.key.topic, default="import.source"),
-            )
+            raise _closed_for_import(self.key.topic, settings.import_source)
         header = self._checked(batch, now_ms, None if checked is None else checked.header)
         is_first = False
         if header.producer_id != NO_PRODUCER_ID:
@@ -697,3 +688,16 @@ class Partition:
 def _complete_all(waits: Iterable[Wait]) -> None:
     for wait in waits:
         wait.on_complete(None)
+
+
+def _closed_for_import(topic: str, source: str) -> Busy:
+    if source.startswith(RESTORE_ORIGIN):
+        return Busy(
+            f"topic {topic!r} is being restored, and is read-only until that ends",
+            hint="ringlog cluster status shows whether the restore runs",
+        )
+    return Busy(
+        f"topic {topic!r} is being imported, and is read-only until that ends",
+        hint="let ringlog import finish, or give it up with "
+        + shell_command("ringlog topic alter", topic, default="import.source"),
+    )

@@ -694,8 +694,6 @@ class Admin(NotCopyable):
         letters that this one skipped or did not reach. A dead letter that the topic cannot accept
         is left in place, and the result gives the cause and the remedy.
 
-        Partitions are redriven together, each in order.
-
         If a source or dead-letter partition has no leader, the call waits for it until the request
         times out. It finishes the other partitions and then raises that partition's error, which
         says how many records were redriven and which partitions remain.

@@ -162,6 +162,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "concurrent workers verify a file only once",
     ),
     "broker/runtime/store_threads.py": ("queue threading", "threads that wait for the store"),
+    "copying/target.py": ("time", "a restore waits for consumers to release its topics"),
     "copying/tiered_target.py": ("time", "a restore waits for the target's disks"),
     "registry/standalone.py": ("threading", "workers write the file while the reactor reads"),
     "registry/zookeeper/connection.py": ("*", "the ZooKeeper connection and its threads"),
