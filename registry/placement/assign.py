@@ -8,13 +8,16 @@ clockwise from its point on the hash ring that satisfy these rules, in order of 
 2. They are on different racks. If there are too few racks, replicas are spread as evenly as
    possible over the racks that have a free broker. A broker's default rack is its host. Within
    that, they are spread over hosts in the same way.
-3. No broker has more than ceil(1.25 x its share) of the topic's replicas or preferred leaders. The
-   `shares` module defines a share. A new topic can always meet this bound if there are enough
-   racks. Existing partitions are never moved, so if they make the bound impossible, the bounds of
-   all eligible brokers are raised by a sixteenth plus one.
+3. Each broker leads its share of the topic's partitions, rounded up or down, and holds at most
+   ceil(1.25 x its share) of the replicas. The `shares` module defines a share. A new topic can
+   always meet these bounds if there are enough racks. Existing partitions are never moved, so if
+   they make the bound on replicas impossible, it is raised by a sixteenth plus one for all eligible
+   brokers.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from fractions import Fraction
+from math import ceil, floor
 from uuid import UUID
 
 import msgspec
@@ -22,7 +25,7 @@ import msgspec
 from ringlog.registry.errors import BadPartitionCount, BadReplicationFactor
 from ringlog.registry.model import Assignment, BrokerInfo
 from ringlog.registry.placement.ring import broker_ring
-from ringlog.registry.placement.shares import Bounds, load_bounds, members_of
+from ringlog.registry.placement.shares import Bounds, leader_shares, load_bounds, members_of
 from ringlog.registry.placement.spread import Followers
 from ringlog.storage.types import TopicPartition
 
@@ -49,7 +52,10 @@ def place(
     )
     ring = broker_ring(tuple((member.broker_id, member.weight) for member in members))
     keys = [str(TopicPartition(topic, len(existing) + number)) for number in range(partitions)]
-    rows = [[_leader(ring.walk(key), load, leaders, bounds)] for key in keys]
+    total = len(existing) + partitions
+    shares = {broker: total * share for broker, share in leader_shares(members).items()}
+    walks = [ring.walk(key) for key in keys]
+    rows = [[one] for one in _even_leaders(walks, load, leaders, shares, bounds.replicas)]
     followers = Followers(members, rows, load, bounds.replicas)
     for row, key in enumerate(keys):
         for _ in range(replication_factor - 1):
@@ -139,6 +145,25 @@ def loads(rows: Iterable[Sequence[int]]) -> tuple[dict[int, int], dict[int, int]
         for broker in replicas:
             load[broker] = load.get(broker, 0) + 1
     return load, leaders
+
+
+def _even_leaders(
+    walks: Sequence[Iterable[int]],
+    load: dict[int, int],
+    leaders: dict[int, int],
+    shares: Mapping[int, Fraction],
+    max_replicas: Mapping[int, int],
+) -> Iterator[int]:
+    """Choose a leader from each walk. A share is rounded up only if no other then falls short."""
+    lower = Bounds(max_replicas, {broker: floor(share) for broker, share in shares.items()})
+    upper = Bounds(max_replicas, {broker: ceil(share) for broker, share in shares.items()})
+    owed = sum(max(0, count - leaders.get(broker, 0)) for broker, count in lower.leaders.items())
+    spare = len(walks) - owed
+    for walk in walks:
+        chosen = _leader(walk, load, leaders, upper if spare > 0 else lower)
+        if leaders[chosen] > lower.leaders[chosen]:
+            spare -= 1
+        yield chosen
 
 
 def _leader(

@@ -110,3 +110,14 @@ def test_sole_replica_may_have_an_unknown_directory() -> None:
     brokers = [BrokerInfo(1, "h:1")]
     rows = [Assignment((1,)), Assignment((2,))]
     assert with_directories(rows, brokers) == tuple(rows)
+
+
+@pytest.mark.parametrize("racks", ["abc", "aabbc"])
+def test_leaders_differ_by_at_most_one_also_after_adding_partitions(racks):
+    for partitions in range(1, 30):
+        first = place(f"t{partitions}", partitions, 3, brokers_in(racks))
+        added = place(f"t{partitions}", 4, 3, brokers_in(racks), first)
+        for rows in (first, first + added):
+            leaders = leaders_of([row.replicas for row in rows])
+            counts = [leaders[number] for number in range(len(racks))]
+            assert max(counts) - min(counts) <= 1
