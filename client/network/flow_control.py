@@ -13,8 +13,11 @@
   It is measured with an empty request on an idle connection. When responses are late, it is
   measured again, at most once per `SPANS_PER_RTT_PROBE` spans. A saturated connection is drained
   first, as in BBR's ProbeRTT (draft-ietf-ccwg-bbr).
+- While responses show a queue at the broker, small requests are sent one at a time, as in Nagle's
+  algorithm (RFC 896). Records then share requests and batches, which costs the broker less.
 """
 
+import math
 from collections import deque
 from typing import NamedTuple
 
@@ -35,6 +38,17 @@ MAX_RTT_SPANS = 2
 
 A longer RTT more likely means that the broker stalled, and using it would overload a slow
 connection.
+"""
+
+SMALL_REQUEST_BYTES = 16 << 10
+QUEUE_MS = 100
+"""A response that takes this much longer than the baseline has waited in a queue."""
+BASELINE_PERIOD_MS = 10_000
+MAX_BASELINE_RISE_MS = 200
+"""How far the baseline may age above the fastest response.
+
+A lasting queue looks like a longer route. Without this limit, each period would accept the queue of
+the one before, and add to it.
 """
 
 
@@ -80,6 +94,30 @@ class BandwidthEstimator:
         self._rtt_due_ms = now_ms + SPANS_PER_RTT_PROBE * self.span_ms
 
 
+class QueueDetector:
+    """Compares response times with a baseline: the fastest of this period and the one before."""
+
+    __slots__ = ("_current_ms", "_fastest_ms", "_period_end_ms", "_previous_ms", "has_queue")
+
+    def __init__(self) -> None:
+        self.has_queue = False
+        """True if the last response has waited in a queue."""
+        self._fastest_ms = self._previous_ms = self._current_ms = math.inf
+        self._period_end_ms = 0
+
+    def on_response(self, took_ms: int, now_ms: int) -> None:
+        """Note how long a request took."""
+        if now_ms >= self._period_end_ms:
+            self._period_end_ms = now_ms + BASELINE_PERIOD_MS
+            self._previous_ms = self._current_ms
+            self._current_ms = math.inf
+        if took_ms < self._current_ms:
+            self._current_ms = took_ms
+            self._fastest_ms = min(self._fastest_ms, took_ms)
+        highest_ms = self._fastest_ms + MAX_BASELINE_RISE_MS
+        self.has_queue = took_ms > min(self._previous_ms, self._current_ms, highest_ms) + QUEUE_MS
+
+
 class SentRequest(NamedTuple):
     """The bookkeeping for one request in transit."""
 
@@ -90,6 +128,7 @@ class SentRequest(NamedTuple):
     arrived_bytes: int
     """The total bytes delivered when this request was sent, as of `arrived_ms`."""
     arrived_ms: int
+    sent_ms: int
     is_rtt_probe: bool = False
     """True for an RTT probe: an empty request sent with no data ahead of it."""
 
@@ -105,12 +144,14 @@ class SendWindow:
         "_in_transit",
         "_is_draining",
         "_lost_number",
+        "_queue",
         "in_transit_bytes",
     )
 
     def __init__(self, span_ms: int = SPAN_MS) -> None:
         self.in_transit_bytes = 0
         self._estimator = BandwidthEstimator(span_ms)
+        self._queue = QueueDetector()
         self._in_transit: deque[SentRequest] = deque()
         self._count = self._arrived_bytes = self._arrived_ms = 0
         self._is_draining = False
@@ -121,6 +162,10 @@ class SendWindow:
     def available_bytes(self) -> int:
         """The bytes that may still be sent. The last batch may exceed this."""
         if self._is_draining and self.in_transit_bytes:
+            return 0
+        if self._queue.has_queue and 0 < self.in_transit_bytes < SMALL_REQUEST_BYTES * len(
+            self._in_transit
+        ):
             return 0
         return min(self._estimator.max_bytes, MAX_IN_TRANSIT_BYTES) - self.in_transit_bytes
 
@@ -162,7 +207,13 @@ class SendWindow:
         self.in_transit_bytes += size_bytes
         timeouts = 1 + self.in_transit_bytes // BYTES_PER_TIMEOUT
         sent = SentRequest(
-            self._count, size_bytes, timeouts, self._arrived_bytes, self._arrived_ms, is_rtt_probe
+            self._count,
+            size_bytes,
+            timeouts,
+            self._arrived_bytes,
+            self._arrived_ms,
+            now_ms,
+            is_rtt_probe,
         )
         self._in_transit.append(sent)
         return sent
@@ -180,6 +231,7 @@ class SendWindow:
             self.in_transit_bytes -= size_bytes
             self._arrived_bytes += size_bytes
         self._arrived_ms = now_ms
+        self._queue.on_response(now_ms - sent.sent_ms, now_ms)
         if sent.number > self._lost_number:
             self._lost_number = 0
         if sent.is_rtt_probe:

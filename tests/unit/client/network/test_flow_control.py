@@ -107,3 +107,26 @@ def test_rtt_is_not_measured_behind_an_abandoned_request() -> None:
     found = [flow.needs_rtt_probe]
     flow.on_response(receipt, 8_000)
     assert [*found, flow.needs_rtt_probe] == [False, True]
+
+
+def waits_after(*times_ms, size_bytes=100):
+    """Return whether a second request waits for the first, after responses that took so long."""
+    flow, now_ms = SendWindow(), 0
+    for took_ms in times_ms:
+        flow.on_response(flow.send(size_bytes, now_ms), now_ms + took_ms)
+        now_ms += took_ms
+    flow.send(size_bytes, now_ms)
+    return flow.available_bytes == 0
+
+
+def test_only_small_requests_wait_and_only_while_the_broker_has_a_queue():
+    assert waits_after(1, 150)
+    assert not waits_after(1, 150, size_bytes=20_000)
+    assert not waits_after(1, 150, 2)
+    assert not waits_after(300, 350)
+
+
+def test_a_longer_route_becomes_the_baseline_but_a_long_queue_never_does():
+    assert waits_after(200, 350)
+    assert not waits_after(200, *[350] * 60)
+    assert waits_after(1, *[500] * 600)
