@@ -27,6 +27,14 @@ groups:
           summary: "The cluster is at risk: {{ $value }} problems of the kind {{ $labels.kind }}"
           description: "Run: ringlog cluster status"
 
+      - alert: RinglogOverloaded
+        expr: ringlog_overloaded == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Broker {{ $labels.instance }} is overloaded, so requests wait for its CPU"
+          description: "Raise its CPU limit, add brokers, or send less or in larger batches. Run: ringlog top"
+
       - alert: RinglogPartitionsLeaderless
         expr: max by (job) (ringlog_partitions_leaderless) > 0
         for: 1m

@@ -32,6 +32,7 @@ from ringlog.replication.configuration import Configuration, ConfigurationHistor
 from ringlog.replication.effects import Commit, Effect, LeaderChanged, SaveState, Send
 from ringlog.replication.log_view import RaftView
 from ringlog.replication.messages import Message, Payload, Vote
+from ringlog.replication.peer_budget import PeerBudgets
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.raft_state import MAY_VOTE, RaftState
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Position
@@ -55,6 +56,10 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     election_max_ms: int = 2_000
     patience_max_ms: int = 10_000
     """Maximum time added to the election timeout when the disk is slow."""
+    grace_max_ms: int = 6_000
+    """Maximum time added to the timeouts between two brokers when either is overloaded."""
+    probe_interval_ms: int = 1_000
+    """Minimum time between two probes of a follower that has rejected nothing."""
     rank_step_ms: int = 150
     """Delay between successive candidates when the leader's broker is known to be down."""
     append_bytes: int = 1 << 20
@@ -76,6 +81,9 @@ class Liveness(Protocol):
 
     def heard_ms(self, peer: str) -> int:
         """Return the time of the last heartbeat from a peer's broker, which must have sent one."""
+
+    def grace_ms(self, peer: str) -> int:
+        """Return how much longer than usual to wait for a peer, because of load."""
 
     def invalidate(self) -> None:
         """Make the other brokers wake all groups that include this broker."""
@@ -136,6 +144,8 @@ class Replica:
         now_ms: The monotonic time of the current event.
         has_resumed_term: Whether this sole voter leads on in the term from before a clean restart.
         liveness: The broker heartbeats, or None if the replica never sleeps.
+        budgets: The broker's budgets, or None if only `in_flight_bytes` limits this leader.
+        on_budget: Called when it is this leader's turn to use a budget.
         is_asleep: Whether broker heartbeats have replaced the replica's timer.
         has_slept: Whether the replica has ever slept or told others to.
         refused_pre_vote: The last pre-vote that was refused under this leader, with its sender.
@@ -149,6 +159,7 @@ class Replica:
         "_is_saved",
         "_roles",
         "_timeout_ms",
+        "budgets",
         "commit",
         "deadline_ms",
         "has_resumed_term",
@@ -162,6 +173,7 @@ class Replica:
         "me",
         "must_verify",
         "now_ms",
+        "on_budget",
         "refused_pre_vote",
         "rng",
         "role",
@@ -205,6 +217,8 @@ class Replica:
         self.now_ms = 0
         self.deadline_ms: int | None = None
         self.liveness: Liveness | None = None
+        self.budgets: PeerBudgets | None = None
+        self.on_budget: Callable[[], None] = lambda: None
         self.spread = 0.0
         self.refused_pre_vote: tuple[str, Vote] | None = None
         self.is_asleep = self.has_slept = self.has_resumed_term = False
@@ -253,6 +267,10 @@ class Replica:
     def others(self) -> tuple[str, ...]:
         """The voters in the current configuration, excluding this replica."""
         return tuple(voter for voter in self.history.current.voters if voter != self.me)
+
+    def grace_ms(self, peer: str) -> int:
+        """Return the time that load on either broker adds to a timeout for `peer`."""
+        return 0 if self.liveness is None else self.liveness.grace_ms(peer)
 
     def _ends_before_recovery(self, term: int) -> bool:
         # Use half the jump, since ordinary elections in the old group may have narrowed the gap.
@@ -386,6 +404,8 @@ class Replica:
     def election_is_due(self) -> bool:
         """Return True if an election should start now. Otherwise reschedule the deadline."""
         due_ms = self.election_ms
+        if self.now_ms >= due_ms and self.leader is not None and self.leader_seen_ms is not None:
+            due_ms += self.grace_ms(self.leader)
         if self.now_ms < due_ms:
             # Align the check with idle heartbeats, so that a broker wakes once for all partitions.
             beat_ms = due_ms - due_ms % self.settings.quiet_heartbeat_ms

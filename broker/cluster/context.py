@@ -53,6 +53,8 @@ class Context:
     silence: Silence = lambda _sender: None
     disk_wait_ms: Callable[[], int] = lambda: 0
     """Returns how long the data directory's disk currently takes to answer. Never blocks."""
+    behind_ms: Callable[[], int] = lambda: 0
+    """Returns the total time during which work has waited long for the reactor."""
     keys: KeyRing | None = None
     certificate_expiry: dict[str, int] = dataclasses.field(default_factory=dict)
     """The Unix time in ms at which each TLS certificate expires, by the name of its setting."""

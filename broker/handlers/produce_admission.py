@@ -33,6 +33,7 @@ from ringlog.broker.handlers.produce_call import (
     ProduceCall,
 )
 from ringlog.broker.handlers.transactional_batches import TransactionGate
+from ringlog.broker.health.overload import OverloadRules
 from ringlog.broker.runtime.coroutines import Pending, Task
 from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.fair_queue import FairQueue
@@ -82,11 +83,14 @@ class _JobOwner(NamedTuple):
 class ProduceAdmission:
     """Takes Produce requests from the listeners to `ProduceHandler`. Reactor thread only."""
 
-    def __init__(self, context: Context, gate: TransactionGate, handler: ProduceHandler) -> None:
+    def __init__(
+        self, context: Context, gate: TransactionGate, handler: ProduceHandler, load: OverloadRules
+    ) -> None:
         self.is_stopping = False
         self._context = context
         self._runtime = context.runtime
         self._gate = gate
+        self._load = load
         self._handler = handler
         self._workers = FairQueue(context.runtime, threads=1)
         self._queues: dict[bytes, deque[ProduceCall]] = {}
@@ -125,6 +129,7 @@ class ProduceAdmission:
             batches=batches,
             requested=batches,
             reply=reply,
+            is_overloaded=self._load.is_overloaded,
         )
         self.submit(call)
 

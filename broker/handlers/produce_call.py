@@ -86,6 +86,7 @@ class NativeProduce(ProduceCall, kw_only=True):
 
     reply: Reply
     requested: list[Batch]
+    is_overloaded: bool = False
 
     @property
     def is_connected(self) -> bool:
@@ -95,7 +96,7 @@ class NativeProduce(ProduceCall, kw_only=True):
     def respond(self) -> None:
         """Send one result for each requested batch."""
         results = [batch.result for batch in self.requested]
-        self.reply.send(ProduceResponse(results, self.throttled_ms))
+        self.reply.send(ProduceResponse(results, self.throttled_ms, self.is_overloaded))
 
     def fail(self, error: BrokerError) -> None:
         """Fail the whole request."""

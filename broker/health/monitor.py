@@ -4,6 +4,7 @@ To add one, give it a kind in `client.protocol.health` and yield it from `_find`
 `doctor`, the console, the metrics and the alerts of every broker then show it.
 """
 
+import logging
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from itertools import islice
 
@@ -14,6 +15,7 @@ from ringlog.broker.config.tls import expiry_warning
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import group_health
 from ringlog.broker.health.disk_watch import DiskWatch
+from ringlog.broker.health.overload import OverloadRules, overload_as_cause, overload_problem
 from ringlog.broker.health.progress import LeaderProgress
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.restores import restore_problems
@@ -57,6 +59,8 @@ IMMEDIATE_KINDS = frozenset(
 )
 """The kinds that `immediate_problems` finds."""
 
+_log = logging.getLogger(__name__)
+
 
 def immediate_problems(context: Context, site: SiteGuard) -> Iterator[Problem]:
     """Yield those of this broker's problems that need no observation over time."""
@@ -92,6 +96,7 @@ class HealthMonitor:
         coordinators: Callable[[], Mapping[int, CoordinatorContext]],
     ) -> None:
         self.reports = ProblemReports(cluster.gossip, context.broker_id)
+        self.load = OverloadRules()
         self._context = context
         self._runtime = context.runtime
         self._cluster = cluster
@@ -137,6 +142,7 @@ class HealthMonitor:
         self._previous_since_ms = self._since_ms
         self._since_ms = {}
         yield from self._disk.check()
+        yield from self._overload()
         yield from self._replication()
         yield from self._groups()
         yield from self._links()
@@ -153,11 +159,23 @@ class HealthMonitor:
         self._since_ms[condition] = self._previous_since_ms.get(condition, now_ms)
         return now_ms - self._since_ms[condition] >= duration_ms
 
+    def _overload(self) -> Iterator[Problem]:
+        was_overloaded = self.load.is_overloaded
+        self.load.observe(self._context.behind_ms(), self._runtime.monotonic_ms())
+        if self.load.is_overloaded:
+            found = overload_problem(self._context.broker_id)
+            if not was_overloaded:
+                _log.warning("%s", found.text)
+            yield found
+        elif was_overloaded:
+            _log.info("this broker is no longer overloaded")
+
     def _replication(self) -> Iterator[Problem | None]:
         """Announce the lagging followers of each partition, and report stalled commits."""
         before = self._progress
         self._progress = {}
         stalled = []
+        involved: set[int] = set()
         # Idle partitions must cost nothing. One with an open question stays on the list.
         active = self._partitions.active
         slots = list(active)
@@ -183,16 +201,22 @@ class HealthMonitor:
                 self._partitions.on_state_change(partition)
             if progress.stalled_ms(partition, now_ms) >= STUCK_MS:
                 stalled.append(str(partition.key))
+                involved.update(slot.replicas)
             if progress.is_waiting:
                 active[slot] = None
         if stalled:
-            me = self._context.broker_id
-            text = (
-                f"writes have waited for over {STUCK_MS // 1000} s in {some_partitions(stalled)}: "
-                f"no majority stores what broker {me} appends; check the replicas' brokers, "
-                "disks and links"
-            )
-            yield problem("commits_stalled", text, broker_id=me)
+            yield self._stalled_commits(stalled, involved)
+
+    def _stalled_commits(self, names: list[str], brokers: set[int]) -> Problem:
+        me = self._context.broker_id
+        advice = "check the replicas' brokers, disks and links"
+        if all(map(self._cluster.routing.is_connected, brokers)):
+            advice = overload_as_cause(self.reports.overloaded(brokers)) or advice
+        text = (
+            f"writes have waited for over {STUCK_MS // 1000} s in {some_partitions(names)}: "
+            f"no majority stores what broker {me} appends; {advice}"
+        )
+        return problem("commits_stalled", text, broker_id=me)
 
     def _copy_lagging(self, slot: ReplicaSlot, partition: Partition) -> None:
         """Remember the leader's verdict, so that a failover does not hide a lagging replica."""

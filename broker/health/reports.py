@@ -7,7 +7,7 @@ checksum of the problem instead, which makes the digest change with it.
 
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
@@ -47,6 +47,10 @@ class ProblemReports:
         rows = sorted(self._gossip.states_of(NO_TOPIC).items())
         states = (by_broker.get(broker_id) for _, by_broker in rows)
         return [state.problem for state in states if state and state.problem]
+
+    def overloaded(self, broker_ids: Iterable[int]) -> list[int]:
+        """Return those of the brokers that report being overloaded."""
+        return [key for key in broker_ids if any(one.kind == "overloaded" for one in self.of(key))]
 
     def _limited(self, problems: Sequence[Problem]) -> Iterator[Problem]:
         counts = Counter[str]()

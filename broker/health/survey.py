@@ -21,6 +21,7 @@ from ringlog.broker.cluster.replication_factor import internal_topic_warning, wa
 from ringlog.broker.cluster.routing import Leader
 from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.health.monitor import IMMEDIATE_KINDS, immediate_problems
+from ringlog.broker.health.overload import overload_as_cause
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.wording import some_partitions
 from ringlog.broker.peers.replica_states import ReplicaStatus
@@ -60,6 +61,8 @@ class Survey:
         self._without_spare_vote = Counter[int]()
         self._refilled = defaultdict[int, list[str]](list)
         self._lagging = defaultdict[int, list[str]](list)
+        self._lags_behind = defaultdict[int, set[int]](set)
+        """By broker, the leaders of the partitions in which it lags."""
         hosts = {key: one.host for key, one in self._routing.registrations().items()}
         # A cluster on one host is a trial, and with one broker on each host nothing is shared.
         self._hosts = hosts if 1 < len(set(hosts.values())) < len(hosts) else {}
@@ -164,6 +167,7 @@ class Survey:
                 self._refilled[broker].append(name)
             elif broker not in in_sync:
                 self._lagging[broker].append(name)
+                self._lags_behind[broker].add(leader.broker_id)
 
     def _replica_problems(self) -> Iterator[Problem]:
         for broker, count in sorted(self._down.items()):
@@ -194,9 +198,11 @@ class Survey:
             )
             yield problem("replica_rebuilding", text, broker_id=broker)
         for broker, names in sorted(self._lagging.items()):
+            overloaded = self._reports.overloaded({broker, *self._lags_behind[broker]})
+            advice = overload_as_cause(overloaded) or "check its disk and links if this lasts"
             text = (
                 f"broker {broker} lags behind the leader in {some_partitions(names)}; stop no "
-                "other broker, and check its disk and links if this lasts"
+                f"other broker, and {advice}"
             )
             yield problem("replica_lagging", text, broker_id=broker)
 

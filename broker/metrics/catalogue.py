@@ -62,6 +62,10 @@ METRICS = {
     "cold_reads_total": Definition("Fetches that had to read from disk."),
     "interim_responses_total": Definition("Responses that sent records without ending the fetch."),
     "waiting_fetches": Definition("Fetches that are waiting for records."),
+    "overloaded": Definition("1 while this broker is overloaded."),
+    "event_loop_behind_seconds_total": Definition(
+        "Time during which work waited for the event loop for 100 ms or more."
+    ),
     # Users
     "failed_logins_total": Definition("Logins that were refused.", ("listener",)),
     "denied_requests_total": Definition("Operations that the ACLs refused."),
@@ -117,6 +121,7 @@ METRICS = {
     ),
     "partitions_damaged": Definition("Replicas on this broker that are damaged."),
     "elections_won_total": Definition("Times that this broker became a partition's leader."),
+    "replication_in_flight_bytes": Definition("Bytes that count against the budgets of peers."),
     "peers_unreachable": Definition("Known brokers to which this broker has no connection."),
     "controller": Definition("1 if this broker is the controller."),
     "zookeeper_connected": Definition(

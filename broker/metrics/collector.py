@@ -1,7 +1,8 @@
 """Enables a running broker's histograms, and collects all of its metrics for prometheus-client."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from itertools import chain
 
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
@@ -27,11 +28,16 @@ class BrokerCollector(Collector):
     """The metrics of one broker. One thread may collect at a time, but never the reactor."""
 
     def __init__(
-        self, context: Context, core: BrokerCore, dispatcher: Dispatcher, flusher: Flusher
+        self,
+        context: Context,
+        core: BrokerCore,
+        dispatcher: Dispatcher,
+        flusher: Flusher,
+        post: Callable[[Callable[[], None]], None],
     ) -> None:
         self._context = context
         self._core = core
-        self._reactor = ReactorCalls(context.runtime.post)
+        self._reactor = ReactorCalls(post)
         self._groups = GroupSampler(context, core.group_contexts, self._reactor)
         self._requests = RequestMetrics(time.perf_counter)
         dispatcher.metrics = core.metrics.requests = self._requests
@@ -41,18 +47,22 @@ class BrokerCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Return the current metrics. Raises TimeoutError if the reactor does not respond."""
+        # Each scan waits for an iteration of the reactor, which is slow under load.
+        others = chain(
+            problem_samples(self._core),
+            mirror_samples(self._context, self._core),
+            balance_samples(self._context, self._core),
+            backup_samples(self._context),
+            scheduled_samples(self._core),
+            transaction_samples(self._core),
+            self._request_samples(),
+            self._user_samples(),
+        )
         return families(
             [
                 *partition_samples(self._context, self._core, self._reactor),
                 *self._groups.samples(),
-                *self._reactor.scan(problem_samples(self._core)),
-                *self._reactor.scan(mirror_samples(self._context, self._core)),
-                *self._reactor.scan(balance_samples(self._context, self._core)),
-                *self._reactor.scan(backup_samples(self._context)),
-                *self._reactor.scan(scheduled_samples(self._core)),
-                *self._reactor.scan(transaction_samples(self._core)),
-                *self._reactor.scan(self._request_samples()),
-                *self._reactor.scan(self._user_samples()),
+                *self._reactor.scan(others),
             ]
         )
 

@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from itertools import chain
 from typing import NamedTuple
 
 from ringlog import __version__
@@ -32,8 +33,7 @@ class _Behind(NamedTuple):
 def partition_samples(context: Context, core: BrokerCore, reactor: ReactorCalls) -> list[Sample]:
     """Return all samples except those of requests and groups. Blocks the calling thread."""
     behind: list[_Behind] = []
-    samples = reactor.scan(_topics(core, behind))
-    samples += reactor.scan(_broker(context, core))
+    samples = reactor.scan(chain(_topics(core, behind), _broker(context, core)))
     if behind:
         threading.Event().wait(CATCH_UP_S)
     still_behind = reactor.scan(map(_is_still_behind, behind))
@@ -114,6 +114,9 @@ def _broker(context: Context, core: BrokerCore) -> Iterator[Sample | None]:
         "cold_reads_total": counts.cold_reads,
         "interim_responses_total": counts.interim_responses,
         "waiting_fetches": len(core.partitions.readers),
+        "overloaded": core.is_overloaded,
+        "replication_in_flight_bytes": core.raft_links.budgets.used_bytes,
+        "event_loop_behind_seconds_total": context.behind_ms() / 1000,
         "disk_free_bytes": space.free_bytes,
         "disk_reserve_bytes": space.reserve_bytes,
         "disk_full": space.is_full,

@@ -11,6 +11,9 @@ T = TypeVar("T")
 SLICE_S = 0.002
 """Time after which a scan lets the reactor serve requests again."""
 
+MAX_SLICE_S = 0.1
+"""A slice may take half as long as it has waited, up to this, so that load cannot starve a scan."""
+
 TIMEOUT_S = 5.0
 """Time that the reactor gets for one call. Prometheus waits 10 s for a scrape by default."""
 
@@ -34,8 +37,9 @@ class ReactorCalls:
         """
         found: list[T] = []
 
-        def run_slice(done: Callable[[bool], None]) -> None:
-            end_s = time.perf_counter() + SLICE_S
+        def run_slice(posted_s: float, done: Callable[[bool], None]) -> None:
+            now_s = time.perf_counter()
+            end_s = now_s + min(max(SLICE_S, (now_s - posted_s) / 2), MAX_SLICE_S)
             for item in items:
                 if item is not None:
                     found.append(item)
@@ -44,7 +48,7 @@ class ReactorCalls:
                     return
             done(True)  # noqa: FBT003  as above
 
-        while not self.call(run_slice):
+        while not self.call(partial(run_slice, time.perf_counter())):
             pass
         return found
 

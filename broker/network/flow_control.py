@@ -7,6 +7,8 @@ client has requests or responses pending.
 - A session has at most `max_session_requests` requests in progress, of `max_session_bytes` in
   total. All sessions together have at most `max_request_bytes`. Another broker may have
   `max_waiting_fetches` more, since its one connection carries the long polls of share consumers.
+- While unread requests take twice `max_request_bytes`, large ones are rejected as they are read.
+  That is much faster than serving them, and their senders back off.
 - A session with `max_session_outbound_bytes` of unsent responses gets no records, and its new
   requests are rejected. Another 2 * `max_message_bytes` are buffered, for the last batch that was
   allowed and the responses after it. A single larger response is also accepted. Anything more is
@@ -28,6 +30,9 @@ import msgspec
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.client.errors import BrokerError, Busy, InvalidRequest
 from ringlog.storage.types import Buffer
+
+LARGE_REQUEST_BYTES = 16 << 10
+"""Rejecting a smaller request, such as a heartbeat, would free too little memory."""
 
 REPLY_OVERHEAD_BYTES = 512
 """Bytes added to the size of each buffered response, so that empty responses count too."""
@@ -87,10 +92,15 @@ class Sessions:
     """The sessions of all clients with pending requests or responses. Reactor thread only."""
 
     def __init__(
-        self, config: BrokerConfig, transmit: Transmit, brokers: Container[bytes] = ()
+        self,
+        config: BrokerConfig,
+        transmit: Transmit,
+        brokers: Container[bytes] = (),
+        unread_bytes: Callable[[], int] = lambda: 0,
     ) -> None:
         """`brokers` holds the peers that are the internal clients of other brokers."""
         self._brokers = brokers
+        self._unread_bytes = unread_bytes
         self._config = config
         self._transmit = transmit
         self._drop_limit_bytes = config.max_session_outbound_bytes + 2 * config.max_message_bytes
@@ -227,6 +237,18 @@ class Sessions:
             return _busy(
                 "bytes of pending requests on all connections", "max_request_bytes", config
             )
+        if (
+            size_bytes >= LARGE_REQUEST_BYTES
+            and self._unread_bytes() > 2 * config.max_request_bytes
+        ):
+            return Busy(
+                "the broker is overloaded: its unread requests exceed twice max_request_bytes",
+                hint="try again in a moment; if this lasts, send less or add brokers",
+            )
+        return self._outbound_refusal(session)
+
+    def _outbound_refusal(self, session: Session) -> Busy | None:
+        config = self._config
         if session.outbound_bytes >= config.max_session_outbound_bytes:
             return _busy(
                 "bytes of unread responses on this connection",

@@ -6,7 +6,7 @@ responses are retried before the next poll. Only the poll may block, and after `
 reactor thread may use the socket.
 
 - An iteration stops reading requests after `CLIENTS_MS_PER_ITERATION`, so that expensive requests
-  cannot delay Raft heartbeats for long.
+  cannot delay Raft heartbeats for long. Posted callbacks and other brokers have such limits too.
 - A message with too many frames or bytes is read and discarded, a limited number of frames per
   iteration, and gets an error response. ZeroMQ itself closes a connection that sends a frame larger
   than any valid batch or header.
@@ -65,6 +65,9 @@ from ringlog.storage.types import Buffer
 MESSAGES_PER_ITERATION = 256
 BYTES_PER_ITERATION = 16 << 20
 CLIENTS_MS_PER_ITERATION = 100
+COMPLETIONS_MS_PER_ITERATION = 100
+BEHIND_MS = 100
+"""The reactor is behind during an iteration, or a backlog of requests, that lasts this long."""
 BACKLOG_CHECK_MS = 50
 SKIPPED_FRAMES_PER_ITERATION = 10_000
 SWEEP_INTERVAL_MS = 5
@@ -138,6 +141,10 @@ class Reactor:
         self._backlog_since_ms: int | None = None
         self.kafka_backlog_since_ms: int | None = None
         """When the Kafka listener fell behind, or None if it has not."""
+        self.behind_ms = 0
+        """The total duration of the iterations in which the reactor was behind."""
+        self._iteration_ms = 0
+        """When the current iteration's poll returned."""
         self._receiving = False
         self.authenticator: Authenticator | None = None
         """Set if the listeners require keys."""
@@ -148,7 +155,7 @@ class Reactor:
         self.on_broken: Callable[[Exception], None] = _raise
         self.brokers: dict[bytes, Callable[[Sequence[Buffer]], Transit | None]] = {}
         """The internal clients on the peer listener, each with the function that responds to it."""
-        self.sessions = Sessions(config, self._transmit, self.brokers)
+        self.sessions = Sessions(config, self._transmit, self.brokers, self._unread_bytes)
         self.connections = Connections(
             most=config.max_connections,
             silent_ms=(MISSED_HEARTBEATS + 1) * config.heartbeat_interval_ms,
@@ -159,6 +166,9 @@ class Reactor:
             config.max_session_bytes + config.max_message_bytes + MAX_HEADER_BYTES
         )
         self._backlog_timer: HeapTimer | None = None
+        self._open_poller()
+
+    def _open_poller(self) -> None:
         self._poller = zmq.Poller()
         self._poller.register(self._wakeup_descriptor, zmq.POLLIN)
         self._monitor_descriptor = self._monitor.getsockopt(zmq.FD)
@@ -189,6 +199,10 @@ class Reactor:
     def post(self, call: Callable[[], None]) -> None:
         """Schedule `call` to run on the reactor thread. Thread-safe."""
         self._completions.post(call)
+
+    def post_urgent(self, call: Callable[[], None]) -> None:
+        """Like `post`, but run `call` in the next iteration however many callbacks wait."""
+        self._completions.post(call, is_urgent=True)
 
     # -- Life cycle ----------------------------------------------------------------------
 
@@ -326,8 +340,9 @@ class Reactor:
 
     def _run_iteration(self) -> None:
         ready = self._wait()
+        self._iteration_ms = self.monotonic_ms()
         if self._wakeup_descriptor in ready:
-            self._completions.drain()
+            self._completions.drain(self._has_time_for_completions)
         if self._monitor_descriptor in ready:
             self.process_connection_events()
         if self._receiving and self._descriptor in ready:
@@ -344,6 +359,17 @@ class Reactor:
         self._timers.run_due(self.monotonic_ms())
         if self.sessions.has_unsent_replies and self._sweep_timer is None:
             self._sweep_timer = self.call_at(self.monotonic_ms() + SWEEP_INTERVAL_MS, self._sweep)
+        now_ms = self.monotonic_ms()
+        waiting_since_ms = self._backlog_since_ms or self._iteration_ms
+        if now_ms - min(waiting_since_ms, self._iteration_ms) >= BEHIND_MS:
+            self.behind_ms += now_ms - self._iteration_ms
+
+    def _has_time_for_completions(self) -> bool:
+        return self.monotonic_ms() - self._iteration_ms < COMPLETIONS_MS_PER_ITERATION
+
+    def _unread_bytes(self) -> int:
+        # Without a backlog, the estimate is out of date or counts messages that are incomplete.
+        return 0 if self._backlog_since_ms is None else self._read_ahead.unread_bytes
 
     def _wait(self) -> dict[object, int]:
         """Retry queued responses, then poll and return the ready sockets.

@@ -66,6 +66,9 @@ class ReadAhead:
         """Total bytes that the reactor has read, including framing."""
         self.orphaned_bytes = 0
         """Unread bytes left by closed connections, as of the last check of each."""
+        self._waiting_bytes = 0
+        """The sum of the open connections' backlogs, as of the last check of each."""
+        self._taken_at_check_bytes = 0
         self._accounts: dict[int, _Account] = {}
         self._check_order: deque[int] = deque()
         self._early_bytes: dict[int, int] = {}
@@ -77,10 +80,17 @@ class ReadAhead:
         """Return the number of open connections."""
         return len(self._accounts)
 
+    @property
+    def unread_bytes(self) -> int:
+        """An estimate of the backlog of all open connections."""
+        return max(0, self._waiting_bytes - (self.taken_bytes - self._taken_at_check_bytes))
+
     def opened(self, descriptor: int, now_ms: int) -> None:
         """Start tracking an accepted connection."""
         if descriptor not in self._accounts:
             self._check_order.append(descriptor)
+        else:
+            self._waiting_bytes -= self._accounts[descriptor].waiting_bytes
         self._accounts[descriptor] = _Account(now_ms, self._early_bytes.pop(descriptor, 0))
 
     def closed(self, descriptor: int) -> None:
@@ -89,6 +99,7 @@ class ReadAhead:
         if account is None:
             return
         self._check_order.remove(descriptor)
+        self._waiting_bytes -= account.waiting_bytes
         self.orphaned_bytes += account.waiting_bytes
         if account.flagged:
             self._flagged_peers.add(account.peer)
@@ -124,10 +135,13 @@ class ReadAhead:
             account = self._accounts[descriptor]
             if account.flagged:
                 continue
+            self._waiting_bytes -= account.waiting_bytes
             _update(account, received_bytes(descriptor), now_ms)
             if self._is_over_limit(account):
                 account.flagged = True
                 over_limit.append((descriptor, account.waiting_bytes))
+            self._waiting_bytes += account.waiting_bytes
+        self._taken_at_check_bytes = self.taken_bytes
         return over_limit
 
     def _is_over_limit(self, account: _Account) -> bool:

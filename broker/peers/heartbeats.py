@@ -7,12 +7,17 @@ replica that may be believed to sleep. The groups shared with a peer are woken w
 changes, and when it has been silent for the minimum election timeout. No election could have
 started before then, so sleep does not delay a failover.
 
+A heartbeat also says how late the broker's recent heartbeats were, which shows how long an
+iteration of its event loop takes. A message and its answer need several iterations, so the Raft
+timeouts between two connected brokers grow with that delay. An election would only add to the load.
+
 On the wire, it is a Raft heartbeat for a partition that cannot exist. An older broker drops it and
-sends none itself, so its groups never sleep.
+sends none itself, so its groups never sleep. The delay is in the field `round`, which releases
+before 0.8.0 ignore and leave at 0.
 """
 
 import math
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Final
 
@@ -24,6 +29,11 @@ from ringlog.storage.types import LOG_BEGIN
 
 HEARTBEAT_KEY: Final = (bytes(16), 2**31 - 1)
 """The topic UUID and partition to which broker heartbeats are addressed."""
+
+DELAY_SAMPLES: Final = 10
+MIN_DELAY_MS: Final = 50
+"""A shorter delay is the usual jitter of timers."""
+GRACE_PER_DELAY: Final = 8
 
 
 class BrokerHeartbeats:
@@ -54,6 +64,8 @@ class BrokerHeartbeats:
         self._generations: OrderedDict[str, int] = OrderedDict()
         """The peers that are not silent, starting with the one that was heard longest ago."""
         self._heard_ms: dict[str, int] = {}
+        self._own_delays_ms = deque([0], maxlen=DELAY_SAMPLES)
+        self._peer_delays_ms: dict[str, int] = {}
         self._timer: Timer | None = None
         self._next_ms = 0
         self._stopped = False
@@ -61,6 +73,7 @@ class BrokerHeartbeats:
     def start(self) -> None:
         """Begin to send heartbeats. Idempotent."""
         if self._timer is None and not self._stopped:
+            self._next_ms = self._clock.monotonic_ms()
             self._tick()
 
     def stop(self) -> None:
@@ -77,6 +90,17 @@ class BrokerHeartbeats:
         """Return the time of the last heartbeat from a peer that has sent one."""
         return self._heard_ms[peer]
 
+    def grace_ms(self, peer: str) -> int:
+        """Return how much longer than usual to wait for a peer, because either side is slow."""
+        if peer not in self._peer_delays_ms:
+            return 0
+        delay_ms = max(self._peer_delays_ms[peer], *self._own_delays_ms)
+        return min(GRACE_PER_DELAY * delay_ms, self._settings.grace_max_ms)
+
+    def on_down(self, peer: str) -> None:
+        """End the grace of a peer whose link is down. Load does not delay ZeroMQ's pings."""
+        self._peer_delays_ms.pop(peer, None)
+
     def invalidate(self) -> None:
         """Make the peers wake all groups that include this broker."""
         self.generation += 1
@@ -91,6 +115,7 @@ class BrokerHeartbeats:
         if self._generations.pop(peer, message.sleep) != message.sleep:
             self._wake(peer)
         self._generations[peer], self._heard_ms[peer] = message.sleep, now_ms
+        self._peer_delays_ms[peer] = message.round
 
     def _wake_for_silent(self, now_ms: int) -> None:
         while self._next_silence_ms() <= now_ms:
@@ -105,8 +130,12 @@ class BrokerHeartbeats:
         now_ms, settings = self._clock.monotonic_ms(), self._settings
         self._wake_for_silent(now_ms)
         if now_ms >= self._next_ms:
+            delay_ms = now_ms - self._next_ms
+            self._own_delays_ms.append(delay_ms if delay_ms >= MIN_DELAY_MS else 0)
             interval_ms = settings.quiet_heartbeat_ms
             self.sent_ms, self._next_ms = now_ms, (now_ms // interval_ms + 1) * interval_ms
-            self._broadcast(Heartbeat(0, LOG_BEGIN, sleep=self.generation))
+            self._broadcast(
+                Heartbeat(0, LOG_BEGIN, round=max(self._own_delays_ms), sleep=self.generation)
+            )
         due_ms = int(min(self._next_ms, self._next_silence_ms()))
         self._timer = self._clock.call_at(due_ms, self._tick)

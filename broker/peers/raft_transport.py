@@ -5,7 +5,7 @@ A replica is addressed by its partition and the UUID of its broker's data direct
 - Messages without a payload are collected during an event-loop iteration, and sent to each broker
   together on the control link.
 - Messages with a payload (appends and resets) wait in a bounded `BulkQueue` per broker, and are
-  sent on the bulk link. So are probes, while that link is up.
+  sent on the bulk link. So are appends without a payload, while that link is up.
 - An incoming message goes to the replica that is registered for its partition, provided that the
   registry lists the sender's data directory.
 - Broker heartbeats (`broker.peers.heartbeats`) travel with the messages on the control link.
@@ -19,11 +19,11 @@ import collections
 import enum
 import logging
 import zlib
-from collections import deque
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Protocol
 
+from ringlog.broker.peers.bulk_queue import BulkQueue
 from ringlog.broker.peers.heartbeats import HEARTBEAT_KEY, BrokerHeartbeats
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.runtime.links import Clock, PeerLinks
@@ -40,104 +40,11 @@ from ringlog.replication.messages import (
     decode,
     encode_rows,
 )
+from ringlog.replication.peer_budget import PeerBudgets
 from ringlog.replication.state import RaftSettings
 from ringlog.storage.types import Buffer
 
 _log = logging.getLogger(__name__)
-
-
-MAX_QUEUED_BYTES: Final = 64 << 20
-
-MESSAGE_BYTES: Final = 1 << 20
-"""Maximum payload combined into one bulk message. A larger Raft message is sent alone."""
-
-BULK_MESSAGE_ROWS: Final = 256
-
-SMALL_FRAME_BYTES: Final = 64 << 10
-"""Adjacent payload frames below this size are joined, as copying is cheaper than a frame."""
-
-
-class BulkQueue:
-    """The Raft messages waiting for the bulk link to one broker, in order.
-
-    The queue holds at most `MAX_QUEUED_BYTES` of payload, or a single larger message. Small
-    messages are combined into one bulk message.
-    """
-
-    __slots__ = ("_head", "_head_bytes", "_head_rows", "_rows", "size_bytes")
-
-    def __init__(self) -> None:
-        self._rows: deque[tuple[Row, Payload, int]] = deque()
-        self._head: list[Buffer] | None = None
-        self._head_bytes = self._head_rows = 0
-        self.size_bytes = 0
-        """The total queued payload, including the head."""
-
-    def put(self, row: Row, payload: Payload) -> bool:
-        """Queue a message. Return False if the queue is full."""
-        size_bytes = sum(map(len, payload))
-        if self.size_bytes and self.size_bytes + size_bytes > MAX_QUEUED_BYTES:
-            return False
-        self.size_bytes += size_bytes
-        topic_uuid, partition, _, message = row
-        if len(payload) > 1:
-            payload = _joined(payload)
-        self._rows.append(((topic_uuid, partition, len(payload), message), payload, size_bytes))
-        return True
-
-    def head(self) -> list[Buffer] | None:
-        """Return the frames to send next, or None. They stay the same until `sent` is called."""
-        if self._head is None and self._rows:
-            self._head = self._pack()
-        return self._head
-
-    def sent(self) -> int:
-        """Remove the head after it has been sent, and return its number of Raft messages."""
-        assert self._head is not None
-        self._head = None
-        self.size_bytes -= self._head_bytes
-        return self._head_rows
-
-    def clear(self) -> int:
-        """Empty the queue, and return the number of Raft messages dropped."""
-        dropped = len(self._rows) + (self._head_rows if self._head is not None else 0)
-        self._rows.clear()
-        self._head = None
-        self.size_bytes = 0
-        return dropped
-
-    def _pack(self) -> list[Buffer]:
-        rows: list[Row] = []
-        payloads: list[Buffer] = []
-        size_bytes = 0
-        while self._rows and len(rows) < BULK_MESSAGE_ROWS:
-            row, payload, row_bytes = self._rows[0]
-            if rows and size_bytes + row_bytes > MESSAGE_BYTES:
-                break
-            self._rows.popleft()
-            rows.append(row)
-            payloads.extend(payload)
-            size_bytes += row_bytes
-        self._head_bytes, self._head_rows = size_bytes, len(rows)
-        return encode_rows(rows, payloads)
-
-
-def _joined(payload: Sequence[Buffer]) -> Payload:
-    """Join adjacent small frames. Each resulting frame still contains only whole batches."""
-    found: list[Buffer] = []
-    small: list[Buffer] = []
-    for frame in payload:
-        if len(frame) < SMALL_FRAME_BYTES:
-            small.append(frame)
-            continue
-        if small:
-            found.append(b"".join(small))
-            small = []
-        found.append(frame)
-    if small:
-        found.append(b"".join(small))
-    return tuple(found)
-
 
 RETRY_MS = 5
 """Delay before retrying a send on a full bulk link."""
@@ -209,6 +116,7 @@ class RaftTransport:
         )  # fmt: skip
         if not boot_id:
             self.heartbeats.stop()
+        self.budgets = PeerBudgets(lambda call: shell.call_at(shell.monotonic_ms(), call))
         self._me = broker_id
         self._directory_id = directory_id
         self._links = links
@@ -257,11 +165,9 @@ class RaftTransport:
         if peer is None or not peer.up or (payload and not peer.bulk_up):
             self.dropped[DropReason.NO_LINK] += 1
             return
-        # A probe asks whether the earlier appends have arrived, so it must not overtake them. On a
-        # slow link the follower would reject each one, and the leader would send its whole window
-        # again, until the link carried little but duplicates.
-        is_probe = type(message) is Append and message.previous == message.end
-        if not payload and not (peer.bulk_up and is_probe):
+        # A probe, or an append of control entries alone, must not overtake the earlier appends.
+        # The follower would reject it, and the leader would send its whole window again.
+        if not payload and not (peer.bulk_up and type(message) is Append):
             peer.rows.append((topic_uuid, partition, 0, message))
         elif not peer.bulk.put((topic_uuid, partition, 0, message), payload):
             self.dropped[DropReason.BULK_FULL] += 1
@@ -313,6 +219,7 @@ class RaftTransport:
                 # A copied directory can briefly be registered twice. Use the lowest broker ID.
                 listed.setdefault(info.directory_id, info.broker_id)
         directories = {broker_id: directory for directory, broker_id in listed.items()}
+        self.budgets.divide_among(len(directories))
         for broker_id in directories:
             self._peer(broker_id)
         self._by_directory.clear()
@@ -340,6 +247,7 @@ class RaftTransport:
         """Mark a broker as unreachable and drop the messages queued for its control link."""
         peer = self._peer(broker_id)
         peer.up = False
+        self.heartbeats.on_down(peer.directory)
         self._drop_rows(peer)
         self._forget_unlisted(peer)
         self._notify_soon()

@@ -11,7 +11,7 @@ connection closes while its queue is full and a ping is pending (libzmq issues 4
 a bound, a broker could crash after being paused for a few seconds, and anyone could crash it on
 purpose. Other limits keep the queue small instead:
 
-- Raft's send windows limit what brokers have in flight.
+- Each broker's budget (`replication.peer_budget`) limits what it has in flight.
 - A connection that has not sent a valid message is closed after `UNIDENTIFIED_MAX_BYTES`, checked
   every `UNIDENTIFIED_CHECK_MS`, or after `UNIDENTIFIED_HANDSHAKES` handshake timeouts. Such
   connections therefore cannot use much memory or lock brokers out.
@@ -38,6 +38,7 @@ from ringlog.broker.network.reactor import (
     open_monitor,
     send_response,
 )
+from ringlog.broker.peers.append_inbox import APPENDS_MS_PER_ITERATION, AppendInbox
 from ringlog.broker.peers.link import LINGER_MS, MISSED_HEARTBEATS, PeerLink, set_options
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.broker.runtime.timers import HeapTimer
@@ -63,6 +64,8 @@ LARGEST_MESSAGE_BYTES = MAX_FRAME_BYTES + (3 << 20)
 
 MESSAGES_PER_ITERATION = 64
 BYTES_PER_ITERATION = 8 << 20
+PEERS_MS_PER_ITERATION = 2 * APPENDS_MS_PER_ITERATION
+"""The second half is only for heartbeats, votes, acks, gossip and the requests of brokers."""
 SKIPPED_FRAMES_PER_ITERATION = 10_000
 
 UNIDENTIFIED_HANDSHAKES = 3
@@ -131,6 +134,7 @@ class PeerTransport:
         """Start delivering link events and incoming messages to `events`."""
         assert self._events is None
         self._events = events
+        self._appends = AppendInbox(self._reactor, events.on_message)
         self._reactor.watch(self._router, self._receive_some)
         self._reactor.watch(self._monitor, self.process_connection_events)
         self._check_timeouts()
@@ -206,6 +210,8 @@ class PeerTransport:
 
     def _receive_some(self) -> None:
         left_bytes = BYTES_PER_ITERATION
+        end_ms = self._reactor.monotonic_ms() + PEERS_MS_PER_ITERATION
+        self._appends.begin_iteration()
         for _ in range(MESSAGES_PER_ITERATION):
             if self._skipping and not self._skip():
                 return
@@ -213,7 +219,7 @@ class PeerTransport:
             if size_bytes is None:
                 return
             left_bytes -= size_bytes
-            if left_bytes <= 0:
+            if left_bytes <= 0 or self._reactor.monotonic_ms() >= end_ms:
                 return
 
     def _receive(self) -> int | None:
@@ -247,6 +253,8 @@ class PeerTransport:
             self.connections.close(descriptor)  # its key was removed from the key file
         elif frames and frames[0][:1] == REQUEST_FIRST_BYTE:
             self._on_request(connection, key, descriptor, frames)
+        elif descriptor not in self._unidentified and self._appends.holds_back(connection, frames):
+            self.connections.note_message(descriptor)
         elif self._events.on_message(connection, frames):
             self._unidentified.pop(descriptor, None)
             self.connections.note_message(descriptor)

@@ -307,6 +307,10 @@ class RaftGroup:
         """Start the election timer if no leader is known. With `is_first`, campaign at once."""
         self._perform(lambda now_ms: self._raft.begin_elections(now_ms, is_first=is_first))
 
+    def replicate(self) -> None:
+        """Send what has been waiting for the budget of a follower's broker."""
+        self._perform(lambda _: self._raft.replicate())
+
     def force(self) -> None:
         """Run an unsafe recovery that makes this replica the sole voter. Raises ChangeRefused."""
         self._perform(self._raft.force)

@@ -26,17 +26,20 @@ class Completions:
         """Return the descriptor, which is readable when callbacks are queued."""
         return self._wakeup.fileno()
 
-    def post(self, call: Callable[[], None]) -> None:
-        """Queue a callback and wake the reactor. Thread-safe."""
+    def post(self, call: Callable[[], None], *, is_urgent: bool = False) -> None:
+        """Queue a callback and wake the reactor. An urgent one goes first. Thread-safe."""
         # The lock stops `close` from freeing the descriptor for reuse while we write to it.
         with self._lock:
             if self.fileno() < 0:
                 return
-            self._calls.append(call)
+            if is_urgent:
+                self._calls.appendleft(call)
+            else:
+                self._calls.append(call)
             self._signal()
 
-    def drain(self) -> None:
-        """Run the queued callbacks. Any that they post are left for the next drain."""
+    def drain(self, has_time: Callable[[], bool] = lambda: True) -> None:
+        """Run queued callbacks while `has_time`, and at least one. Any that they post must wait."""
         # Do not take the lock: the thread that just woke us probably still holds it. Read the
         # descriptor, clear the flag and count the callbacks in this order, so that a callback whose
         # poster saw the flag set is included in the count.
@@ -45,12 +48,13 @@ class Completions:
         try:
             for _ in range(len(self._calls)):
                 self._calls.popleft()()
-        except BaseException:
-            # Signal again, so that the remaining callbacks run if the caller continues.
-            with self._lock:
-                if self._calls:
+                if self._calls and not has_time():
+                    break
+        finally:
+            # Signal again for the callbacks that the time limit or an exception has left.
+            if self._calls and not self._signalled:
+                with self._lock:
                     self._signal()
-            raise
 
     def _signal(self) -> None:
         if not self._signalled:

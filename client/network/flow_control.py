@@ -97,12 +97,20 @@ class BandwidthEstimator:
 class QueueDetector:
     """Compares response times with a baseline: the fastest of this period and the one before."""
 
-    __slots__ = ("_current_ms", "_fastest_ms", "_period_end_ms", "_previous_ms", "has_queue")
+    __slots__ = (
+        "_current_ms",
+        "_fastest_ms",
+        "_late_ms",
+        "_period_end_ms",
+        "_previous_ms",
+        "has_queue",
+    )
 
     def __init__(self) -> None:
         self.has_queue = False
-        """True if the last response has waited in a queue."""
+        """True if the last response was late or reported overload, or another is overdue."""
         self._fastest_ms = self._previous_ms = self._current_ms = math.inf
+        self._late_ms = math.inf
         self._period_end_ms = 0
 
     def on_response(self, took_ms: int, now_ms: int) -> None:
@@ -115,7 +123,12 @@ class QueueDetector:
             self._current_ms = took_ms
             self._fastest_ms = min(self._fastest_ms, took_ms)
         highest_ms = self._fastest_ms + MAX_BASELINE_RISE_MS
-        self.has_queue = took_ms > min(self._previous_ms, self._current_ms, highest_ms) + QUEUE_MS
+        self._late_ms = min(self._previous_ms, self._current_ms, highest_ms) + QUEUE_MS
+        self.has_queue = took_ms > self._late_ms
+
+    def on_unanswered(self, waited_ms: int) -> None:
+        """Note how long a request has waited so far. In a spike, its response comes too late."""
+        self.has_queue |= waited_ms > self._late_ms
 
 
 class SentRequest(NamedTuple):
@@ -144,14 +157,14 @@ class SendWindow:
         "_in_transit",
         "_is_draining",
         "_lost_number",
-        "_queue",
         "in_transit_bytes",
+        "queue",
     )
 
     def __init__(self, span_ms: int = SPAN_MS) -> None:
         self.in_transit_bytes = 0
         self._estimator = BandwidthEstimator(span_ms)
-        self._queue = QueueDetector()
+        self.queue = QueueDetector()
         self._in_transit: deque[SentRequest] = deque()
         self._count = self._arrived_bytes = self._arrived_ms = 0
         self._is_draining = False
@@ -163,9 +176,8 @@ class SendWindow:
         """The bytes that may still be sent. The last batch may exceed this."""
         if self._is_draining and self.in_transit_bytes:
             return 0
-        if self._queue.has_queue and 0 < self.in_transit_bytes < SMALL_REQUEST_BYTES * len(
-            self._in_transit
-        ):
+        small_bytes = SMALL_REQUEST_BYTES * len(self._in_transit)
+        if self.queue.has_queue and 0 < self.in_transit_bytes < small_bytes:
             return 0
         return min(self._estimator.max_bytes, MAX_IN_TRANSIT_BYTES) - self.in_transit_bytes
 
@@ -199,6 +211,8 @@ class SendWindow:
         """Record that a request of `size_bytes` is being sent."""
         if not self._in_transit:
             self._arrived_ms = now_ms  # exclude idle time from the rate
+        else:
+            self.queue.on_unanswered(now_ms - self._in_transit[0].sent_ms)
         is_rtt_probe = not size_bytes and self.needs_rtt_probe
         if is_rtt_probe:
             self._estimator.needs_rtt_probe = self._is_draining = False
@@ -231,7 +245,7 @@ class SendWindow:
             self.in_transit_bytes -= size_bytes
             self._arrived_bytes += size_bytes
         self._arrived_ms = now_ms
-        self._queue.on_response(now_ms - sent.sent_ms, now_ms)
+        self.queue.on_response(now_ms - sent.sent_ms, now_ms)
         if sent.number > self._lost_number:
             self._lost_number = 0
         if sent.is_rtt_probe:

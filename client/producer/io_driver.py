@@ -153,6 +153,8 @@ class ProducerAgent:
     ) -> None:
         """Count a record that was delivered on the short path."""
         self._on_success(queue, now_ms)
+        if (channel := self._sender.channels.get(queue.sent_to)) is not None:
+            channel.on_lone_success(now_ms - sent_ms, now_ms)
         counts = self._counts
         for name in ("requests", "batches_sent", "records_sent"):
             counts[name] += 1

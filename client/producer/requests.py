@@ -113,8 +113,18 @@ class BrokerChannel:
         elif response.error is None or isinstance(response.error, BrokerError):
             self._last_response_ms = now_ms
             self._flow.on_response(produce.transfer, now_ms, is_full=bool(self.waiting))
+            # A producer that has started during the overload has no fast response to compare with.
+            if isinstance(response.body, ProduceResponse) and response.body.is_overloaded:
+                self._flow.queue.has_queue = True
         else:
             self._flow.on_lost(produce.transfer, now_ms)
+
+    def on_lone_success(self, took_ms: int, now_ms: int) -> None:
+        """Note a response on the short path, where a quiet producer gets all its fast ones.
+
+        The caller's thread runs this. A race with the I/O thread can only lose one sample.
+        """
+        self._flow.queue.on_response(took_ms, now_ms)
 
     def should_extend_deadlines(self, response: Response, now_ms: int) -> bool:
         """Return True if the user's quota delayed a request, but not more often than needed."""

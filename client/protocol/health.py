@@ -38,6 +38,7 @@ KINDS: Final = {
     "backup": AT_RISK,
     "tiering": AT_RISK,
     "mirror": AT_RISK,
+    "overloaded": WARNING,
     "transaction_open": WARNING,
     "scheduled_indexing": WARNING,
     "backup_ended": WARNING,

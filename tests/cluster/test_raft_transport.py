@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.broker.peers import raft_transport
+from ringlog.broker.peers import bulk_queue
 from ringlog.broker.peers.messages import Refusal
 from ringlog.broker.peers.raft_transport import DropReason
 from ringlog.registry.model import BrokerInfo
@@ -194,7 +194,7 @@ def test_dead_peer_is_detected_in_time_for_failover(
 def test_queue_for_paused_peer_is_bounded_and_cleared_on_disconnect(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 8 * MIB)
+    monkeypatch.setattr(bulk_queue, "MAX_QUEUED_BYTES", 8 * MIB)
     with with_peer_process(tmp_path) as (local, other):
         other.send_signal(signal.SIGSTOP)
         batch = bytes(MIB)

@@ -315,6 +315,14 @@ def fill_a_disk(_):
     cluster.bench(3).core._space.reserve_bytes = 0
 
 
+@scenario("overloaded")
+def overload_a_broker(_):
+    yield (cluster := Replicated())
+    cluster.bench(3).is_behind = True
+    yield
+    cluster.bench(3).is_behind = False
+
+
 @scenario("disk_stalled")
 def stall_a_disk(_):
     yield (cluster := Replicated())

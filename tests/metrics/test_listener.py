@@ -100,7 +100,7 @@ def test_bug_in_a_scrape_does_not_stop_the_broker(broker, listener, monkeypatch,
 
 def test_scrape_in_many_slices_is_complete(broker, listener, monkeypatch):
     make_topic(broker.address, "orders", records=9, partitions=3)
-    monkeypatch.setattr(reactor_calls, "SLICE_S", 0)
+    monkeypatch.setattr(reactor_calls, "MAX_SLICE_S", 0)
     assert Scrape(listener)("retained_records", topic="orders") == 9
 
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ringlog.broker.peers import raft_transport
+from ringlog.broker.peers import bulk_queue
 from ringlog.broker.peers.raft_transport import RETRY_MS, DropReason
 from ringlog.replication.messages import Append, Heartbeat, Message, Payload
 from ringlog.storage.types import Offset, Position
@@ -148,8 +148,8 @@ class World:
 @pytest.fixture(autouse=True, scope="module")
 def _small_bounds() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(raft_transport, "MAX_QUEUED_BYTES", BOUND_BYTES)
-        patch.setattr(raft_transport, "MESSAGE_BYTES", 800)
+        patch.setattr(bulk_queue, "MAX_QUEUED_BYTES", BOUND_BYTES)
+        patch.setattr(bulk_queue, "MESSAGE_BYTES", 800)
         yield
 
 

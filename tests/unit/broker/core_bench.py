@@ -87,6 +87,8 @@ class Bench:
     """A broker core on `disk` and its `Runtime`. Each restart creates a new `Bench`."""
 
     disk_wait_ms = 0
+    is_behind = False
+    behind_ms = 0
 
     def __init__(
         self,
@@ -139,6 +141,7 @@ class Bench:
             rng=random.Random(life * 1000 + broker_id),
             boot_id=f"boot-{broker_id}-{life}",
             disk_wait_ms=lambda: self.disk_wait_ms,
+            behind_ms=lambda: self.behind_ms,
             links=links or NoPeers(),
             internal_client=courier or NullInternalClient(self),
         )
@@ -248,6 +251,8 @@ class Bench:
         self._move_to(end_ms)
 
     def _move_to(self, clock_ms: int) -> None:
+        if self.is_behind:
+            self.behind_ms += clock_ms - self.clock_ms
         self.wall_ms += clock_ms - self.clock_ms
         self.clock_ms = clock_ms
 

@@ -13,7 +13,7 @@ def pipeline() -> Progress:
     progress = Progress(at(5), 0)
     progress.record_response(0, 0, may_vote=True)
     for end in (10, 20, 30):
-        progress.sent(at(end), 100)
+        progress.sent(at(end), 100, progress.budget.live)
     return progress
 
 

@@ -338,3 +338,13 @@ def test_buffer_space_is_low_from_exactly_half_of_the_limit() -> None:
     network.blocked = {A}
     sessions.send(A, [bytes(2000 - REPLY_OVERHEAD_BYTES)])
     assert sessions.slow_readers() == [A]
+
+
+def test_large_requests_are_rejected_while_too_much_is_unread():
+    config = BrokerConfig()
+    unread_bytes = 2 * config.max_request_bytes + 1
+    sessions = Sessions(config, print, unread_bytes=lambda: unread_bytes)
+    assert isinstance(sessions.admit(A, MIB), Busy)
+    assert sessions.admit(A, 100) is None
+    unread_bytes -= MIB
+    assert sessions.admit(A, MIB) is None

@@ -135,3 +135,14 @@ def test_many_connections_are_checked_round_robin() -> None:
     world.read_ahead.closed(3)
     world.read_ahead.closed(4711)
     assert len(world.read_ahead) == count - 1
+
+
+def test_the_backlogs_of_open_connections_are_added_up():
+    world = World(1, 2)
+    world.received = {1: 500, 2: 700}
+    world.look()
+    world.took(1, 200)
+    assert world.read_ahead.unread_bytes == 1_000
+    world.look()
+    world.read_ahead.closed(2)
+    assert world.read_ahead.unread_bytes == 300

@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringlog.broker.peers import raft_transport
-from ringlog.broker.peers.raft_transport import (
+from ringlog.broker.peers import bulk_queue
+from ringlog.broker.peers.bulk_queue import (
     BULK_MESSAGE_ROWS,
     MAX_QUEUED_BYTES,
     MESSAGE_BYTES,
@@ -59,8 +59,8 @@ def test_head_is_unchanged_until_it_is_sent() -> None:
 
 
 def test_limit_is_in_bytes_and_includes_the_head(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert MAX_QUEUED_BYTES == 64 << 20
-    monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 10)
+    assert MAX_QUEUED_BYTES == 128 << 20
+    monkeypatch.setattr(bulk_queue, "MAX_QUEUED_BYTES", 10)
     queue = filled(6)
     queue.head()
     assert not queue.put(row(1), (bytes(5),))
@@ -73,7 +73,7 @@ def test_limit_is_in_bytes_and_includes_the_head(monkeypatch: pytest.MonkeyPatch
 def test_message_over_the_limit_is_accepted_by_an_empty_queue(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 10)
+    monkeypatch.setattr(bulk_queue, "MAX_QUEUED_BYTES", 10)
     queue = filled(11)
     assert not queue.put(row(1), (b"x",))
     assert len(taken(queue)) == 1

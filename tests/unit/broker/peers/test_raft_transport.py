@@ -6,7 +6,7 @@ from types import FrameType
 
 import pytest
 
-from ringlog.broker.peers import raft_transport
+from ringlog.broker.peers import bulk_queue
 from ringlog.broker.peers.raft_transport import MESSAGE_ROWS, RETRY_MS, DropReason, RaftTransport
 from ringlog.registry.model import BrokerInfo
 from ringlog.replication.messages import (
@@ -125,7 +125,7 @@ def test_a_probe_does_not_overtake_the_appends_that_it_asks_about(side, clock):
     assert [one.message for one in decode(bulk)] == [APPEND, probe]
 
 
-def test_payloads_use_the_bulk_link_and_other_messages_the_control_link(
+def test_appends_and_resets_use_the_bulk_link_and_other_messages_the_control_link(
     side: Side, clock: Clock
 ) -> None:
     side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
@@ -137,8 +137,9 @@ def test_payloads_use_the_bulk_link_and_other_messages_the_control_link(
     assert decode(bulk) == [
         Addressed(T, 0, APPEND, (b"batch",)),
         Addressed(T, 1, Reset(3), (b"start",)),
+        Addressed(T, 2, APPEND),
     ]
-    assert decode(control) == [Addressed(T, 2, APPEND), Addressed(T, 3, TimeoutNow(3))]
+    assert decode(control) == [Addressed(T, 3, TimeoutNow(3))]
 
 
 def test_messages_without_a_link_are_not_queued(side: Side, clock: Clock) -> None:
@@ -209,7 +210,7 @@ def test_payload_is_queued_while_the_bulk_link_is_full(side: Side, clock: Clock)
 def test_bulk_queue_is_bounded_per_broker(
     side: Side, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raft_transport, "MAX_QUEUED_BYTES", 1000)
+    monkeypatch.setattr(bulk_queue, "MAX_QUEUED_BYTES", 1000)
     side.wire.bulk_capacity = 0
     for number in range(15):
         side.links.send(directory(PEER), T, number, APPEND, (bytes(100),))

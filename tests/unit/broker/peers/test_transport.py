@@ -8,7 +8,7 @@ import zmq
 
 from ringlog.broker.config.endpoint import ListenFailed
 from ringlog.broker.peers import transport
-from ringlog.broker.peers.raft_transport import MESSAGE_BYTES
+from ringlog.broker.peers.bulk_queue import MESSAGE_BYTES
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.storage.types import Buffer
 from tests.unit.broker.setting_limits import max_value_of

@@ -79,6 +79,6 @@ def test_hung_leader_is_replaced_within_an_election_timeout_and_notices_its_stal
 def test_group_stays_awake_if_a_broker_sends_no_heartbeats_like_an_older_version():
     cluster = sleeping_cluster()
     epoch = cluster.partition_on(1).leader_epoch
-    cluster.bench(3).core._heartbeats.stop()
+    cluster.bench(3).core.raft_links.heartbeats.stop()
     cluster.advance(5_000)
     assert (asleep(cluster), cluster.partition_on(1).leader_epoch) == ([], epoch)

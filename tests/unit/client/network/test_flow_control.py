@@ -130,3 +130,13 @@ def test_a_longer_route_becomes_the_baseline_but_a_long_queue_never_does():
     assert waits_after(200, 350)
     assert not waits_after(200, *[350] * 60)
     assert waits_after(1, *[500] * 600)
+
+
+def test_an_overdue_request_shows_the_queue_before_its_response():
+    flow = SendWindow()
+    flow.on_response(flow.send(100, 0), 1)
+    flow.send(100, 10)
+    flow.send(100, 100)
+    assert flow.available_bytes
+    flow.send(100, 200)
+    assert not flow.available_bytes
