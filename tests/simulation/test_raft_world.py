@@ -48,6 +48,16 @@ def test_invariants_hold_when_followers_run_out_of_space() -> None:
     assert sum(run_or_fail(seed, full_disks=True).counts["no room"] for seed in range(5))
 
 
+def test_invariants_hold_within_small_budgets():
+    for seed in range(4):
+        assert run_or_fail(seed, load_limits=True, full_disks=seed > 1).counts["acked"]
+
+
+@seeds()
+def test_invariants_hold_with_load_limits(seed):
+    run_or_fail(seed, load_limits=True)
+
+
 @seeds()
 def test_invariants_hold_with_full_disks(seed):
     run_or_fail(seed, full_disks=True)

@@ -47,6 +47,11 @@ PROGRESS_INTERVAL_S = 5
 )
 @click.option("--transactions", is_flag=True, help="Run transactional workers as the clients.")
 @click.option("--tiered", is_flag=True, help="Use a tiered topic, and an object store that fails.")
+@click.option(
+    "--overload",
+    is_flag=True,
+    help="Instead of random faults for --steps, run a slow broker through a spike and a backlog.",
+)
 @click.option("--shrink", "is_shrunk", is_flag=True, help="Minimize a failing run.")
 @click.option("--quiet", is_flag=True, help="Print only failures and the summary.")
 @click.option(
@@ -67,6 +72,7 @@ def command(  # noqa: PLR0913  one argument for each option
     without: tuple[str, ...],
     transactions: bool,
     tiered: bool,
+    overload: bool,
     is_shrunk: bool,
     quiet: bool,
     scale: tuple[int, ...],
@@ -83,11 +89,16 @@ def command(  # noqa: PLR0913  one argument for each option
     """
     if tiered and (transactions or scale):
         raise click.UsageError("--tiered cannot be combined with --transactions or --scale")
+    if overload and (tiered or transactions or scale or is_shrunk or without):
+        others = "--tiered, --transactions, --scale, --shrink or --without"
+        raise click.UsageError(f"--overload cannot be combined with {others}")
     if scale:
         return _measure(scale, seed)
     events, failed, started_s = 0, 0, time.process_time()
     progress = _progress_printer(seed, count, steps, is_silent=quiet or trace)
-    run = partial(run_seed, progress=progress, transactions=transactions, tiered=tiered)
+    run = partial(
+        run_seed, progress=progress, transactions=transactions, tiered=tiered, overload=overload
+    )
     for number in range(seed, seed + count):
         result = run(number, steps, without, print if trace else None)
         events += result.events

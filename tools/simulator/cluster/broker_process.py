@@ -15,6 +15,7 @@ from ringlog.broker.core import BrokerCore
 from ringlog.broker.handlers.broker import versions_handler
 from ringlog.broker.network.dispatch import Dispatcher
 from ringlog.broker.network.flow_control import Sessions
+from ringlog.broker.network.reactor import BEHIND_MS
 from ringlog.broker.runtime.error_codes import is_known
 from ringlog.broker.runtime.interface import Reply, StoreAccess
 from ringlog.broker.runtime.links import PeerEvents
@@ -93,6 +94,7 @@ class BrokerProcess(Process):
         disk: The broker's disk. While the broker is down, this is the image that the crash left.
         core: The running broker core, or None while the broker is down.
         is_serving: Whether the broker accepts client requests.
+        frame_us: The CPU time for each frame of a client's request. Requests queue for it.
     """
 
     def __init__(
@@ -120,6 +122,8 @@ class BrokerProcess(Process):
         self.is_serving = False
         self.is_stopping = False
         self.failure: Exception | None = None
+        self.frame_us = 0
+        self._busy_until_us = self._behind_us = 0
         self._peers = peers
         self._clients = clients
         self._registry_service = service
@@ -271,6 +275,7 @@ class BrokerProcess(Process):
             boot_id=me.boot_id,
             links=links,
             disk_wait_ms=self._disk_wait_ms,
+            behind_ms=lambda: self._behind_us // 1000,
             internal_client=internal_client,
             store=self.open_store(),
         )
@@ -335,7 +340,22 @@ class BrokerProcess(Process):
     # -- clients -----------------------------------------------------------------------------
 
     def on_request(self, peer: bytes, frames: Frames) -> None:
-        """Pass a client's request to the dispatcher."""
+        """Pass a client's request to the dispatcher, once the CPU has had time for it."""
+        now_us, cost_us = self.events.now_us, self.frame_us * len(frames)
+        wait_us = max(0, self._busy_until_us - now_us)
+        if not wait_us + cost_us:
+            self._dispatch(peer, frames)
+            return
+
+        def serve(_: object) -> None:
+            if wait_us >= 1000 * BEHIND_MS:
+                self._behind_us += cost_us
+            self._dispatch(peer, frames)
+
+        self._busy_until_us = now_us + wait_us + max(1, cost_us)  # a tie could change the order
+        self.later_at(self._busy_until_us, Kind.CALL, serve)
+
+    def _dispatch(self, peer: bytes, frames: Frames) -> None:
         if self._dispatcher is None or not self.is_serving:
             return
         first = frames[0]

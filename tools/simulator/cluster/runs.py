@@ -11,6 +11,7 @@ import msgspec
 
 from ringlog.tools.simulator.cluster.options import Options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
+from ringlog.tools.simulator.overload import OverloadWorld
 from ringlog.tools.simulator.tiering.world import TieredWorld
 from ringlog.tools.simulator.transactions.world import TransactionWorld
 from ringlog.tools.simulator.violation import Violation
@@ -29,6 +30,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     counts: dict[str, int]
     transactions: bool = False
     tiered: bool = False
+    overload: bool = False
     failure: str = ""
     """The failure message, starting with the invariant's identifier. Empty if the run passed."""
     details: str = ""
@@ -44,6 +46,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         """The command line that reproduces this run."""
         left_out = "".join(f" --without {kind}" for kind in self.without)
         flags = left_out + " --transactions" * self.transactions + " --tiered" * self.tiered
+        flags += " --overload" * self.overload
         return f"ringlog simulate --seed {self.seed} --steps {self.steps}{flags}"
 
 
@@ -56,10 +59,13 @@ def run_seed(
     *,
     transactions: bool = False,
     tiered: bool = False,
+    overload: bool = False,
 ) -> Result:
     """Simulate one seed for `steps` events, with the fault kinds in `without` disabled."""
     left_out = tuple(sorted(set(without)))
-    kind = TransactionWorld if transactions else ClusterWorld
+    kind: Callable[..., ClusterWorld] = TransactionWorld if transactions else ClusterWorld
+    if overload:
+        kind = OverloadWorld
     world = (TieredWorld if tiered else kind)(seed, without=left_out, trace=trace)
     world.events.on_progress = lambda: progress(world)
     failure = details = ""
@@ -89,6 +95,7 @@ def run_seed(
         counts=world.summary(),
         transactions=transactions,
         tiered=tiered,
+        overload=overload,
         failure=failure,
         details=details,
     )

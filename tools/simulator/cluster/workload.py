@@ -46,7 +46,7 @@ LIMITS = FetchLimits(1, 500, 1 << 20, 64 << 10, 4 << 20)
 class Producer:
     """Sends records at random intervals until `is_stopped` is set."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  most are keywords
         self,
         client: ClientProcess,
         history: History,
@@ -58,6 +58,7 @@ class Producer:
         value_bytes: int,
         has_keys: bool = False,
         is_compacted: bool = False,
+        config: ProducerConfig | None = None,
     ) -> None:
         """Start producing. If `has_keys` is true, records also get keys and headers.
 
@@ -73,7 +74,7 @@ class Producer:
         self._value_bytes = value_bytes
         self._count = 0
         self.is_stopped = False
-        config = ProducerConfig(
+        config = config or ProducerConfig(
             acks=ACKS[acks],
             batch_size=rng.choice((1, 4, 64)),
             batch_bytes=8 << 10,
@@ -111,14 +112,18 @@ class Producer:
             return
         for _ in range(self._rng.choice((1, 1, 3))):
             place = self._rng.choice(self._partitions)
-            self._count += 1
-            value = b"%s.%d." % (self._client.name.encode(), self._count)
-            value += b"x" * self._rng.randint(0, self._value_bytes)
-            self._history.invoke(value, self._client.name, self._count, place)
-            record = self._record(value)
-            delivery = self._accumulator.add(self._topics[place.topic], place.partition, record)
-            delivery.add_done_callback(partial(self._ended, value))
+            self.send(place, self._rng.randint(0, self._value_bytes))
         self._next()
+
+    def send(self, place: TopicPartition, padding_bytes: int) -> Delivery:
+        """Send one record. Call this during an event of the client."""
+        self._count += 1
+        value = b"%s.%d." % (self._client.name.encode(), self._count) + b"x" * padding_bytes
+        self._history.invoke(value, self._client.name, self._count, place)
+        record = self._record(value)
+        delivery = self._accumulator.add(self._topics[place.topic], place.partition, record)
+        delivery.add_done_callback(partial(self._ended, value))
+        return delivery
 
     def _record(self, value: bytes) -> Record:
         if self._is_compacted:

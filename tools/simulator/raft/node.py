@@ -20,6 +20,7 @@ from ringlog.broker.peers.raft_transport import Replica as Hearer
 from ringlog.broker.replicas.journal import SharedJournal
 from ringlog.broker.runtime.error_codes import DAMAGE
 from ringlog.replication.messages import Heartbeat, Message, Payload, decode
+from ringlog.replication.peer_budget import PeerBudgets
 from ringlog.storage.errors import DiskFull, LogDirFailed, StorageError
 from ringlog.storage.fs.interface import SyncedFile
 from ringlog.storage.journal.replay import JournalReplay
@@ -30,7 +31,7 @@ from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
 from ringlog.tools.simulator.raft.flusher import SimulatedFlusher
-from ringlog.tools.simulator.raft.options import SETTINGS
+from ringlog.tools.simulator.raft.options import PEER_BUDGET_BYTES, SETTINGS
 from ringlog.tools.simulator.raft.replica import Replica, ReplicaRuntime
 from ringlog.tools.simulator.raft.trace import MESSAGE, Trace
 from ringlog.tools.simulator.scheduler import Scheduler
@@ -99,6 +100,8 @@ class Node:
         self.may_fail = False
         self.has_space = True
         self.sleeps = self.records_shutdown = False
+        self.has_budgets = False
+        self.settings = SETTINGS
         self.journal_bytes = 0
         self.syncs_all = False
         self.heartbeats: BrokerHeartbeats | None = None
@@ -120,9 +123,13 @@ class Node:
         """Recover and start all replicas. A disk failure or crash leaves the node down."""
         self._reset()
         self.is_up = True
+        runtime = ReplicaRuntime(self.replicas[0])
+        self.budgets = PeerBudgets(
+            lambda call: runtime.call_at(runtime.monotonic_ms(), call), PEER_BUDGET_BYTES
+        )
         if self.sleeps:
             self.heartbeats = BrokerHeartbeats(
-                ReplicaRuntime(self.replicas[0]), SETTINGS, self.generation << 24,
+                runtime, self.settings, self.generation << 24,
                 broadcast=partial(self.observer.on_broker_heartbeat, self), wake=self._wake_for,
             )  # fmt: skip
         try:

@@ -11,13 +11,17 @@ import enum
 import random
 from dataclasses import dataclass
 
+import msgspec
+
 from ringlog.replication.state import RaftSettings
 from ringlog.tools.simulator.raft.network import NetworkFaults
 
 SETTINGS = RaftSettings(
     heartbeat_ms=150, quiet_heartbeat_ms=300, election_min_ms=600, election_max_ms=1_200,
-    append_bytes=400, in_flight_bytes=1_000,
+    append_bytes=400, in_flight_bytes=1_000, grace_max_ms=0, probe_interval_ms=0,
 )  # fmt: skip
+LOAD_SETTINGS = msgspec.structs.replace(SETTINGS, grace_max_ms=1_200, probe_interval_ms=600)
+PEER_BUDGET_BYTES = 2_400
 NAMES = "abcdefg"
 
 

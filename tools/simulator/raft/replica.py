@@ -163,6 +163,8 @@ class Replica:
             earlier_crashes=node.run_start.earlier_crashes,
         )  # fmt: skip
         self.group = RaftGroup(self.identity, self.raft, links=node.links, shell=runtime)
+        if node.has_budgets:
+            self.raft.share_budgets(node.budgets, self.group.replicate)
         disk = RuntimeDisk(runtime, self.identity, directory)
         self.driver = Driver(
             self.log, self.raft, disk, flushed=True, group=self.group, journal=node.journal,

@@ -33,7 +33,7 @@ from ringlog.tools.simulator.raft.invariants import RaftChecker
 from ringlog.tools.simulator.raft.liveness import LivenessChecker
 from ringlog.tools.simulator.raft.network import Network
 from ringlog.tools.simulator.raft.node import Node
-from ringlog.tools.simulator.raft.options import SETTINGS, Plan, draw
+from ringlog.tools.simulator.raft.options import LOAD_SETTINGS, SETTINGS, Plan, draw
 from ringlog.tools.simulator.raft.replica import Replica
 from ringlog.tools.simulator.raft.trace import Trace
 from ringlog.tools.simulator.scheduler import Scheduler
@@ -52,6 +52,8 @@ class Options(msgspec.Struct, kw_only=True, frozen=True):
     """A callback that receives one line of text for each event."""
     plan: Plan | None = None
     """A plan to use instead of the one drawn from the seed."""
+    load_limits: bool = False
+    """Whether nodes have budgets for their peers, space their probes, and wait for late peers."""
     full_disks: bool = False
     """Whether followers also run out of space for their leader's batches at random times."""
     journal: bool | None = None
@@ -117,6 +119,7 @@ class World:
     def __init__(self, seed: int, options: Options) -> None:
         self._seed = seed
         self._has_journal = seed % 4 != 3 if options.journal is None else options.journal
+        self._has_load_limits = options.load_limits
         self.plan: Plan = options.plan or draw(self._stream("plan"), options.profile)
         self.counts: Counter[str] = Counter()
         self.scheduler = Scheduler(self._stream("schedule"))
@@ -156,6 +159,9 @@ class World:
         )
         node.times.slow = self.plan.slow_disk
         node.sleeps, node.records_shutdown = self.plan.sleeps, self.plan.records_shutdown
+        if self._has_load_limits:
+            node.has_budgets = True
+            node.settings = LOAD_SETTINGS
         if self._has_journal:
             node.journal_bytes = rng.choice((1, 1, 4)) * MIN_JOURNAL_BYTES
             node.syncs_all = rng.random() < 0.7
@@ -170,7 +176,9 @@ class World:
         topic = TopicSettings({}, log, in_memory=False)
         for name, node in self.nodes.items():
             first = voters if name in voters else None
-            node.replicas[number] = Replica(node, number, first, topic=topic, settings=SETTINGS)
+            node.replicas[number] = Replica(
+                node, number, first, topic=topic, settings=node.settings
+            )
         checker = RaftChecker(tuple(voters), self.counts, SETTINGS.election_min_ms)
         clients = Clients(
             number, self, checker, self._stream(f"clients {number}"), self.counts,
