@@ -16,6 +16,7 @@ from ringlog.tools.bench.jobs import (
     handlers,
     history_age,
     listing,
+    overload,
     pools,
     tiering,
     waiting,
@@ -546,6 +547,18 @@ def _requests(data_dir: Path | None, against: Path | None, **sizes: int) -> Outc
     """
     other = None if against is None else against.absolute()
     return of_comparisons(small_requests.measure(data_dir, against=other, **sizes))
+
+
+@scenario(
+    "overload",
+    shared.count("--producers", 24, "Producers, which share the load.", 256),
+    shared.partitions(4, 1000),
+    shared.seconds(10, "Duration of each load."),
+    click.option("--threads", is_flag=True, help="Call from threads instead of asyncio tasks."),
+)
+def _overload(data_dir: Path | None, *, threads: bool, **sizes: int) -> Outcome:
+    """Measure confirmed sends against offered load, on a broker with a CPU limit."""
+    return of_grids(overload.measure(data_dir, threads=threads, **sizes))
 
 
 @scenario(
