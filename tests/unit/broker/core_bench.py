@@ -89,6 +89,7 @@ class Bench:
     disk_wait_ms = 0
     is_behind = False
     behind_ms = 0
+    backlog_since_ms: int | None = None
 
     def __init__(
         self,
@@ -109,7 +110,6 @@ class Bench:
         self.incarnation = life
         self.wall_ms = NOW_MS
         self.clock_ms = 0
-        self.backlog_since_ms: int | None = None
         self.timers = TimerHeap()
         self.calls: deque[Callable[[], object]] = deque()
         self.flushes: deque[Callable[[], None]] = deque()

@@ -253,14 +253,7 @@ class BrokerProcess(Process):
             self._observer,
         )
         context = self.context = Context(
-            config=BrokerConfig(
-                broker_id=self.number,
-                zookeeper="simulated:2181",
-                disk_reserve_bytes=RESERVE_BYTES,
-                # Replicas that need different numbers of passes must reach the same result.
-                compaction_memory_bytes=4096 * self.number**2,
-                **self._settings,
-            ),
+            config=self._config(),
             runtime=runtime,
             registry=self.registry,
             directory=directory,
@@ -292,6 +285,16 @@ class BrokerProcess(Process):
             handlers, sessions, now_ms=runtime.now_ms, monotonic_ms=runtime.monotonic_ms
         )
         core.start(self._started)
+
+    def _config(self) -> BrokerConfig:
+        return BrokerConfig(
+            broker_id=self.number,
+            zookeeper="simulated:2181",
+            disk_reserve_bytes=RESERVE_BYTES,
+            # Replicas that need different numbers of passes must reach the same result.
+            compaction_memory_bytes=4096 * self.number**2,
+            **self._settings,
+        )
 
     def _disk_wait_ms(self) -> int:
         return self.speed.wait_ms(self.events.now_us)
