@@ -7,8 +7,11 @@ partitioner, and `murmur2` matches Kafka's Java client.
 A custom partitioner is wrapped in a check that its result is a valid partition number.
 """
 
+import functools
 import hashlib
 import zlib
+from array import array
+from bisect import bisect_left
 from collections.abc import Callable
 from typing import Literal
 
@@ -18,7 +21,10 @@ from ringlog.client.runtime.config import as_int, check_callback_result, check_f
 Partitioner = Callable[[bytes, int], int]
 """A function that takes a key and the number of partitions, and returns a partition."""
 
-PartitionerName = Literal["crc32", "murmur2", "md5"]
+PartitionerName = Literal["crc32", "murmur2", "md5", "ring"]
+
+RING_VNODES = 256
+"""The virtual nodes of each partition. Its share of the keys then deviates by about 6%."""
 
 _MASK = 0xFFFFFFFF
 _SEED = 0x9747B28C
@@ -40,6 +46,30 @@ def md5_partition(key: bytes, partitions: int) -> int:
     """Return the key's MD5 digest, as a big-endian integer, modulo the number of partitions."""
     digest = hashlib.md5(key, usedforsecurity=False).hexdigest()
     return int(digest, 16) % partitions
+
+
+def ring_partition(key: bytes, partitions: int) -> int:
+    """Return the partition of the first virtual node at or after the key's point on a hash ring.
+
+    A partition's nodes do not depend on the others, so keys move only to partitions that are added.
+    """
+    nodes = _ring(partitions)
+    return nodes[bisect_left(nodes, _point(key) << 32) % len(nodes)] & _MASK
+
+
+@functools.lru_cache(maxsize=128)
+def _ring(partitions: int) -> "array[int]":
+    """Return the sorted nodes. Each has its point in the high 32 bits, and its partition below."""
+    nodes = (
+        _point(b"partition-%d-replica-%d" % (partition, number)) << 32 | partition
+        for partition in range(partitions)
+        for number in range(RING_VNODES)
+    )
+    return array("Q", sorted(nodes))
+
+
+def _point(data: bytes) -> int:
+    return int.from_bytes(hashlib.md5(data, usedforsecurity=False).digest()[:4], "big")
 
 
 def murmur2(data: bytes) -> int:
@@ -65,6 +95,7 @@ NAMED_PARTITIONERS: dict[str, Partitioner] = {
     "crc32": crc32_partition,
     "murmur2": murmur2_partition,
     "md5": md5_partition,
+    "ring": ring_partition,
 }
 
 

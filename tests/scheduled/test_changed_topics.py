@@ -13,7 +13,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.scheduled.test_scheduling import HOUR_MS, stored, values
 
 
-@pytest.mark.parametrize("partitioner", ["crc32", "murmur2", "md5"])
+@pytest.mark.parametrize("partitioner", ["crc32", "murmur2", "md5", "ring"])
 def test_keys_follow_added_partitions(broker, monkeypatch, partitioner):
     find = Index.due
     has_grown = threading.Event()

@@ -83,7 +83,7 @@ def run(partitioner, calls):
     return outcomes, batches, send_path.accumulator.pool.used_bytes
 
 
-@given(st.sampled_from(["crc32", "murmur2", "md5"]), st.lists(sends, max_size=25))
+@given(st.sampled_from(["crc32", "murmur2", "md5", "ring"]), st.lists(sends, max_size=25))
 def test_both_paths_fill_the_same_batches(partitioner, calls):
     with mock.patch.multiple(speedups, make_appender=lambda _: None, total_size=lambda *_: None):
         expected = run(partitioner, calls)
