@@ -41,6 +41,13 @@ def register_backend(name: str, backend_class: type) -> None:
     It takes the place of a built-in backend of the same name.
     """
     _registered[name] = _check_class(backend_class)
+    if name in _BUILT_IN and "_built_in_name" not in vars(backend_class):
+        _log.warning(
+            "%s replaces ringlog's own backend %r, so the broker will not store those queues; in a "
+            "program from Pulsing, delete this call of register_backend",
+            backend_class.__name__,
+            name,
+        )
 
 
 def list_backends() -> list[str]:
@@ -173,6 +180,14 @@ def _open_custom(
     ]
     store = CustomStore(session.connection, topic, label, buckets, Path(folder).absolute())
     session.custom_stores[topic.name] = session.keep(store)
+    if session.broker is None:  # a private broker refuses a second process
+        _log.warning(
+            "queue %r uses the backend %r, which runs in this process. Unlike in Pulsing, every "
+            "other process gets its own instances, and may see none of these records; omit backend "
+            "to have the broker store them",
+            topic.name,
+            label,
+        )
 
 
 async def _open_lance(
