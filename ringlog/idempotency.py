@@ -23,6 +23,7 @@ from typing import Any, Protocol, Self, TypeVar, overload
 import msgspec
 
 from ringlog.client.consumer.batch_scheduler import IDEMPOTENT_KEY
+from ringlog.client.decisions import RetryLater
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.record import Record, first_appearance
 from ringlog.client.runtime.config import check_callback_result, check_function, check_number
@@ -267,7 +268,11 @@ class _Decorator(Protocol):
 
 
 def idempotent(
-    store: Store, *, name: str | None = None, key: Callable[[Any], object] | None = None
+    store: Store,
+    *,
+    name: str | None = None,
+    key: Callable[[Any], object] | None = None,
+    retry_on_false: bool = False,
 ) -> _Decorator:
     """Return a decorator for a `def` or `async def` handler that takes one message.
 
@@ -286,6 +291,8 @@ def idempotent(
         key: Returns a message's id, as a string, a number or a tuple of them. The default is the
             source and id of an envelope or of a record that holds one, and the `origin` and
             first timestamp of any other record.
+        retry_on_false: Raise `RetryLater` if the handler returns False, unless it has nacked or
+            rejected its message. Otherwise `run` and the worker ack that rolled-back message.
     """
     given: object = store
     if not isinstance(given, Store):
@@ -293,8 +300,7 @@ def idempotent(
             f"store is {given!r}, not a MemoryStore or a SQLiteStore",
             hint="write @idempotent(MemoryStore()) or @idempotent(SQLiteStore(path))",
         )
-    get_key = key or _default_key
-    check_function("key", get_key)
+    check_function("key", key or _default_key)
 
     def decorate(handler: Callable[[Any], Any]) -> Any:  # noqa: ANN401 typed by `_Decorator`
         check_function("handler", handler, awaited=True)
@@ -307,27 +313,34 @@ def idempotent(
                 hint="pass name= to idempotent()",
             )
         scope = name or f"{function.__module__}.{function.__qualname__}"
-
-        def ids_of(message: object) -> list[str]:
-            if (found := get_key(message)) in (None, "", b""):
-                raise InvalidArgument(
-                    f"this {type(message).__name__} has no id",
-                    hint="pass an Envelope or a Record with a topic, or make the key argument of "
-                    "idempotent() return the id",
-                )
-            earlier = [] if key else _earlier_keys(message)
-            return [msgspec.json.encode([scope, one]).decode() for one in (found, *earlier)]
-
+        ids_of = functools.partial(_ids_of, scope, key)
         wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap
-        wrapper = functools.wraps(handler)(wrap(store, handler, ids_of))
+        wrapper = functools.wraps(handler)(
+            wrap(store, handler, ids_of, retry_on_false=retry_on_false)
+        )
         setattr(wrapper, IDEMPOTENT_KEY, key)
         return wrapper
 
     return decorate
 
 
+def _ids_of(scope: str, key: Callable[[Any], object] | None, message: object) -> list[str]:
+    if (found := (key or _default_key)(message)) in (None, "", b""):
+        raise InvalidArgument(
+            f"this {type(message).__name__} has no id",
+            hint="pass an Envelope or a Record with a topic, or make the key argument of "
+            "idempotent() return the id",
+        )
+    earlier = [] if key else _earlier_keys(message)
+    return [msgspec.json.encode([scope, one]).decode() for one in (found, *earlier)]
+
+
 def _wrap(
-    store: Store, handler: Callable[[M], object], ids_of: Callable[[M], list[str]]
+    store: Store,
+    handler: Callable[[M], object],
+    ids_of: Callable[[M], list[str]],
+    *,
+    retry_on_false: bool,
 ) -> Callable[[M], object]:
     def once(message: M) -> bool:
         message_id, *earlier_ids = ids_of(message)
@@ -341,6 +354,8 @@ def _wrap(
             if store.begin(message_id):
                 with watching(message, functools.partial(_is_made_from, message)) as watch:
                     result = handler(message)
+                if result is False and retry_on_false and watch.failure is None:
+                    raise RetryLater("the handler returned False")
                 if result is False or watch.failure == "nack":
                     return False
                 check_callback_result("the handler", result)
@@ -354,7 +369,11 @@ def _wrap(
 
 
 def _wrap_async(
-    store: Store, handler: Callable[[M], Any], ids_of: Callable[[M], list[str]]
+    store: Store,
+    handler: Callable[[M], Any],
+    ids_of: Callable[[M], list[str]],
+    *,
+    retry_on_false: bool,
 ) -> Callable[[M], object]:
     async def once(message: M) -> bool:
         message_id, *earlier_ids = ids_of(message)
@@ -369,6 +388,8 @@ def _wrap_async(
             if await store.call(store.begin, message_id):
                 with watching(message, functools.partial(_is_made_from, message)) as watch:
                     result = await handler(message)
+                if result is False and retry_on_false and watch.failure is None:
+                    raise RetryLater("the handler returned False")
                 if result is False or watch.failure == "nack":
                     return False
                 check_callback_result("the handler", result)

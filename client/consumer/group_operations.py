@@ -202,6 +202,7 @@ class Group:
         self._check_open = check_open
         self._deferred_acks: deque[Callable[[], bool]] = deque()
         self._leaves_failing = False
+        self._has_polled_records = False
         self._error_at_creation = at_exit.current_exception()
         """The exception being handled when the consumer was created, which no record can have
         caused. The object is kept until close, because a later exception could reuse its `id`.
@@ -248,6 +249,7 @@ class Group:
         """Implement `Consumer.commit`."""
         self._check_open()
         self._client.check_not_io_thread("commit()")
+        self.core.in_flight.timeouts.skip_warning()
         if offsets and self.core.is_shared:
             raise InvalidArgument(
                 "explicit offsets cannot be committed in `shared` mode, because other "
@@ -583,6 +585,7 @@ class Group:
         self.apply_aborts()
         reason = self.liveness.failure_reason(self._error_at_creation, is_dropped=is_dropped)
         self._leaves_failing = reason is not None
+        has_delivered = self._has_polled_records or core.in_flight.current is not None
         with ShutdownWaits(self.driver.wait_until) as waits:
             with self._agent.changed:
                 core.stop()
@@ -615,6 +618,8 @@ class Group:
                         # Refuse new acknowledgements before the final flush, so that none is lost.
                         self.core.in_flight.end()
                         yield from flush_and_leave(core, waits, until_ms)
+        if has_delivered and reason is None:
+            core.in_flight.timeouts.warn_unless_answered(core.member.group_id)
 
     def _ask_coordinator(self, body: Message) -> Operation[Response]:
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(self.core.member.group_id))
@@ -629,11 +634,13 @@ class Group:
         poll_batch = PollBatch(NEVER_MS, is_returned=False)
         poll_batch.runner = weakref.ref(runner)
         try:
-            return (yield from self._take_batch(poller, poll_batch, max_records, wait_ms))
+            records = yield from self._take_batch(poller, poll_batch, max_records, wait_ms)
         except (Exception, KeyboardInterrupt, SystemExit):
             with self._agent.changed:
                 self.core.take_back_batch(poll_batch, self._prefetched)
             raise
+        self._has_polled_records |= bool(records)
+        return records
 
     def _take_batch(
         self, poller: Poller, poll_batch: PollBatch, max_records: int, wait_ms: int

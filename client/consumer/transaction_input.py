@@ -62,6 +62,7 @@ class TransactionInput:
         group = self._group_of(consumer)
         check_record("ack", record)
         with group.changed:
+            group.core.in_flight.timeouts.skip_warning()
             held = group.core.in_flight.hold(record, monotonic_ms() + self._most_ms)
         if held is None:
             raise _not_in_flight(TopicPartition(record.topic, record.partition), record.offset)

@@ -29,6 +29,10 @@ _NEVER_ACKS = (
     "ack_policy='after'; if you collect records over several polls, set "
     "ack_policy='commit', which has no timeout for each record"
 )
+_CLOSED_WITHOUT_ACKS = (
+    "this consumer acknowledged none of its records, so group %r will get them all again. Unlike "
+    "Kafka's, it does not commit when it closes: call ack(record) or commit(), or use run(handler)"
+)
 _STARVED = (
     "%s: record %d was not acknowledged within %d ms, and after a consumer crash no "
     "more records are delivered until it is. %s; a program that collects records "
@@ -44,6 +48,8 @@ class AckTimeouts:
     def __init__(self) -> None:
         self.waits_for_commit = False
         """Whether `ack_policy` is "commit"."""
+        self.warns_at_close = True
+        """False if a library polls ahead of its application, which may have seen no record."""
         self.last_ack_ms = 0
         """The time at which an acknowledgement from the application was last noticed."""
         self.has_late_ack = False
@@ -62,6 +68,15 @@ class AckTimeouts:
     def note_ack(self) -> None:
         """Note that the application has acknowledged a record."""
         self._has_new_ack = self._skip_warning = True
+
+    def skip_warning(self) -> None:
+        """Note that the application answers in another way, such as with a transaction."""
+        self._skip_warning = True
+
+    def warn_unless_answered(self, group_id: str) -> None:
+        """Call this when a consumer that has delivered records closes normally."""
+        if self.warns_at_close and not self._skip_warning:
+            log.warning(_CLOSED_WITHOUT_ACKS, group_id)
 
     def check(
         self,

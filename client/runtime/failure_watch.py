@@ -36,6 +36,11 @@ def watching(message: object, is_source: Callable[[object], bool]) -> Iterator[W
         _running.discard(watch)
 
 
+def leave_inherited_watches() -> None:
+    """Let this context no longer count as a part of the call from which it was copied."""
+    _in_context.set(())
+
+
 def note_failure(record: object, failure: Failure) -> None:
     """Tell the calls that are handling `record`.
 

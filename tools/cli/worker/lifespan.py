@@ -1,5 +1,6 @@
 """`--lifespan`: a context manager that is open for as long as a process runs jobs."""
 
+import functools
 import inspect
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -10,6 +11,7 @@ from contextlib import (
     ExitStack,
     asynccontextmanager,
     contextmanager,
+    nullcontext,
 )
 from typing import Any
 
@@ -18,6 +20,8 @@ from ringlog.tools.cli.worker.function import import_object
 
 Lifespan = Callable[[], Any]
 
+_SQLITE_THREAD_ARGUMENT = 4
+"""The position of `check_same_thread`."""
 _HINT = "define a function without parameters that opens the resources, yields, and closes them"
 
 
@@ -36,16 +40,48 @@ def load_lifespan(target: str) -> Lifespan:
 
 
 @contextmanager
-def opened(lifespan: Lifespan) -> Iterator[None]:
+def opened(lifespan: Lifespan, *, has_one_caller: bool) -> Iterator[None]:
     """Run the block inside the lifespan, which closes normally however the block ends."""
     stack = ExitStack()
-    with _reporting("opening"):
+    with _reporting("opening"), _sqlite_for_any_thread() if has_one_caller else nullcontext():
         stack.enter_context(_blocking(lifespan()))
     try:
         yield
     finally:
         with _reporting("closing"):
             stack.close()
+
+
+@contextmanager
+def _sqlite_for_any_thread() -> Iterator[None]:
+    """Make `check_same_thread=False` the default of `sqlite3.connect` during the block.
+
+    The lifespan needs the main thread, to install signal handlers and to close while a call hangs.
+    So the function runs on another one, which is safe for SQLite if its calls never overlap.
+    """
+    try:
+        import sqlite3
+    except ImportError:  # this Python was built without it
+        yield
+        return
+    original = sqlite3.connect
+
+    @functools.wraps(original)
+    def connect(*arguments: Any, **keywords: Any) -> object:  # noqa: ANN401 passed on
+        # A module that the block imports may keep this function.
+        if is_opening and len(arguments) <= _SQLITE_THREAD_ARGUMENT:
+            keywords.setdefault("check_same_thread", False)
+        return original(*arguments, **keywords)
+
+    is_opening = True
+    names = vars(sqlite3)
+    names["connect"] = connect
+    try:
+        yield
+    finally:
+        is_opening = False
+        if names["connect"] is connect:  # or the block has instrumented it, as tracing does
+            names["connect"] = original
 
 
 @asynccontextmanager

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import partial
 from queue import SimpleQueue
@@ -76,7 +77,7 @@ class Worker:
             if self.function.is_async:
                 asyncio.run(self._run_async())
             else:
-                with self._ending(), opened(self.lifespan):
+                with self._ending(), opened(self.lifespan, has_one_caller=self.concurrency == 1):
                     self._run_blocking()
         except SystemExit as error:  # `main` would take it for success
             raise ClientError(
@@ -107,7 +108,9 @@ class Worker:
         # `run` waits for its handlers even after `close`, so it must not hold up the exit.
         try:
             with suppress(KeyboardInterrupt), self.watchdog.watching(consumer, restart):
-                threading.Thread(target=consume, name="ringlog-worker", daemon=True).start()
+                threading.Thread(
+                    target=copy_context().run, args=[consume], name="ringlog-worker", daemon=True
+                ).start()
                 if (failure := ended.get()) is not None:
                     raise failure
         finally:
