@@ -8,6 +8,7 @@ import importlib
 from typing import TYPE_CHECKING
 
 from ringlog._moved import MOVED
+from ringlog.client.kafka_names import missing_in_module
 
 if TYPE_CHECKING:
     from ringlog.client.admin.compaction import CompactedPartition
@@ -247,7 +248,7 @@ def __getattr__(name: str) -> object:
     if f"{__name__}.{name}" in MOVED:
         return importlib.import_module(f"{__name__}.{name}")
     if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        raise missing_in_module(__name__, name)
     if name in {"Quota", "TopicPartition"}:
         from ringlog.storage import types
 

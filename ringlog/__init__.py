@@ -1,6 +1,6 @@
 """ringlog: a log-structured message broker, durable by default.
 
-Applications import `ringlog.client`, or use the queue API: `init`, `queue` and `shutdown`.
+It has the classes of `ringlog.client`, and the queue API: `init`, `queue` and `shutdown`.
 Everything is imported on first use, so that `import ringlog` stays fast.
 """
 
@@ -12,6 +12,14 @@ from ringlog._moved import MovedModuleImporter
 TYPE_CHECKING = False  # type checkers treat this name as true, and `typing` is slow to import
 if TYPE_CHECKING:
     from ringlog import queue as queue
+    from ringlog.client import Admin as Admin
+    from ringlog.client import AsyncAdmin as AsyncAdmin
+    from ringlog.client import AsyncBatchProducer as AsyncBatchProducer
+    from ringlog.client import AsyncConsumer as AsyncConsumer
+    from ringlog.client import BatchProducer as BatchProducer
+    from ringlog.client import Consumer as Consumer
+    from ringlog.client import Record as Record
+    from ringlog.client import TopicPartition as TopicPartition
     from ringlog.queue.session import init as init
     from ringlog.queue.session import shutdown as shutdown
 
@@ -25,7 +33,11 @@ sys.meta_path.append(MovedModuleImporter())
 
 
 def __getattr__(name: str) -> object:
-    """Import the queue API on first use (PEP 562)."""
+    """Import the clients and the queue API on first use (PEP 562)."""
+    if name[:1].isupper():
+        from ringlog import client
+
+        return getattr(client, name)
     if name not in {"init", "queue", "shutdown"}:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from ringlog.queue import session

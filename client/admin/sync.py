@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Self, TypeVar
 
+from ringlog.client import kafka_names
 from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.admin.operations import AdminCalls
@@ -24,6 +25,7 @@ from ringlog.client.group_info import (
     GroupListing,
     RedriveResult,
 )
+from ringlog.client.kafka_hints import with_kafka_hints
 from ringlog.client.network import operations
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.io_thread import Client, monotonic_ms
@@ -32,6 +34,7 @@ from ringlog.client.protocol.messages import DescribeBrokerResponse
 from ringlog.client.protocol.replicas import DigestReplicaResponse, ForceReplicaResponse
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import CredentialsSource, credentials_from
+from ringlog.client.runtime.default_cluster import tracked
 from ringlog.client.runtime.no_copy import NotCopyable
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
 from ringlog.storage.types import Quota
@@ -39,6 +42,7 @@ from ringlog.storage.types import Quota
 T = TypeVar("T")
 
 
+@with_kafka_hints(kafka_names.EVERY_CLIENT, kafka_names.ADMIN)
 class Admin(NotCopyable):
     """Admin client for a broker or cluster. It is thread-safe and works as a context manager."""
 
@@ -68,11 +72,12 @@ class Admin(NotCopyable):
         Raises:
             InvalidArgument: An address or setting is invalid.
         """
+        arguments = tracked(locals())
         self._client = Client(
             ClientConfig(
-                bootstrap_addresses(bootstrap_servers, os.environ),
+                bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
                 client_id=client_id,
-                credentials=credentials_from(credentials, os.environ),
+                credentials=credentials_from(arguments["credentials"], os.environ),
                 request_timeout_ms=request_timeout_ms,
                 bootstrap_timeout_ms=bootstrap_timeout_ms,
                 connect_timeout_ms=connect_timeout_ms,

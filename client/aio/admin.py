@@ -13,14 +13,17 @@ import warnings
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 
+from ringlog.client import kafka_names
 from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.admin.sync import Admin, make_id
 from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.aio.operations import run
+from ringlog.client.kafka_hints import with_kafka_hints
 from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.network.operations import Steps
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import CredentialsSource, credentials_from
+from ringlog.client.runtime.default_cluster import tracked
 from ringlog.client.runtime.no_copy import NotCopyable
 
 P = ParamSpec("P")
@@ -45,6 +48,7 @@ def _async_method(
     return call
 
 
+@with_kafka_hints(kafka_names.EVERY_CLIENT, kafka_names.ADMIN)
 class AsyncAdmin(NotCopyable):
     """Asyncio admin client. It belongs to one event loop and works as a context manager.
 
@@ -77,11 +81,12 @@ class AsyncAdmin(NotCopyable):
         Raises:
             InvalidArgument: An address or setting is invalid.
         """
+        arguments = tracked(locals())
         self._client = AsyncClient(
             ClientConfig(
-                bootstrap_addresses(bootstrap_servers, os.environ),
+                bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
                 client_id=client_id,
-                credentials=credentials_from(credentials, os.environ),
+                credentials=credentials_from(arguments["credentials"], os.environ),
                 request_timeout_ms=request_timeout_ms,
                 bootstrap_timeout_ms=bootstrap_timeout_ms,
                 connect_timeout_ms=connect_timeout_ms,

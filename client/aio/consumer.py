@@ -34,6 +34,7 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Generic, Self, TypeVar, cast
 
+from ringlog.client import kafka_names
 from ringlog.client.aio import operations as loop_waits
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.io_loop import AsyncClient
@@ -59,6 +60,7 @@ from ringlog.client.fetch.io_driver import Callback
 from ringlog.client.fetch.requests import COMMITTED_END
 from ringlog.client.group.config import MAX_PAUSE_MS, AckPolicy
 from ringlog.client.health import Health
+from ringlog.client.kafka_hints import with_kafka_hints
 from ringlog.client.network import shutdown as at_exit
 from ringlog.client.network.engine import monotonic_ms, wall_ms
 from ringlog.client.network.operations import Operation
@@ -69,6 +71,7 @@ from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.default_cluster import tracked
 from ringlog.storage.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -133,6 +136,7 @@ def _after_fork_in_child() -> None:
 forks.in_child(_after_fork_in_child)
 
 
+@with_kafka_hints(kafka_names.EVERY_CLIENT, kafka_names.CONSUMER)
 class AsyncConsumer(ConsumerCore, Generic[V_co]):
     """Asyncio consumer. It belongs to one event loop and supports `async with` and `async for`.
 
@@ -201,7 +205,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         Raises:
             InvalidArgument: An address or setting is invalid.
         """
-        config, io_config = configure(locals())
+        config, io_config = configure(tracked(locals()))
         initial_topics = subscription(topics) if topics else ()
         self._begin(config, AsyncClient(io_config), on_lost, initial_topics)
 

@@ -30,6 +30,8 @@ from ringlog.client.runtime.config import check_functions
 from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
+Subscription = tuple[Topics, Callback | None, Callback | None]
+
 
 class Assignment:
     """The subscription, assigned partitions and pauses of one consumer."""
@@ -44,6 +46,8 @@ class Assignment:
         self._prefetched = parts.prefetched
         self._lookups, self._positions, self._awaits = lookups, positions, awaits
         self._on_revoke: Callback | None = None
+        self.subscription: Subscription | None = None
+        """The arguments of the latest `subscribe`."""
 
     def subscribe(
         self, topics: Topics, on_assign: Callback | None, on_revoke: Callback | None
@@ -52,6 +56,7 @@ class Assignment:
         pattern = topics if isinstance(topics, re.Pattern) else None
         names = () if pattern else topic_names(topics)
         check_functions(awaited=self._awaits, on_assign=on_assign, on_revoke=on_revoke)
+        self.subscription = (pattern or names, on_assign, on_revoke)
         if pattern is not None:
             self._check_open()
             timeout_ms = self._client.config.request_timeout_ms

@@ -549,6 +549,7 @@ def no_broker_error(
         )
     if any(reason.startswith((NO_RESPONSE, ACCEPTS)) for _, reason in rows):
         hint += "; the inter-broker port (peer_listen) does not accept clients"
+        hint += ", and a Kafka listener (usually port 9092) accepts only Kafka's"
     if any(reason.startswith(CORRUPTED) for _, reason in rows):
         hint += "; a proxy, a network card or faulty memory may be corrupting data"
     if any(reason.startswith(WRONG_CLUSTER) for _, reason in rows):

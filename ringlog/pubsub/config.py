@@ -7,6 +7,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Self
 
+from ringlog.client.runtime.default_cluster import DefaultAddress
 from ringlog.pubsub.backends import BACKENDS
 
 log = logging.getLogger(__name__)
@@ -122,7 +123,8 @@ def _variable(field: dataclasses.Field[Any]) -> str:
 
 
 def _default(field: dataclasses.Field[Any]) -> Any:
-    return os.environ.get(_variable(field)) or field.default
+    value = os.environ.get(_variable(field)) or field.default
+    return DefaultAddress(value) if field.name == "ringlog_bootstrap_servers" else value
 
 
 def add_args(parser: argparse.ArgumentParser) -> None:

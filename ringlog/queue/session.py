@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from ringlog.client import ClientClosed, InvalidArgument
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.default_cluster import DefaultAddress
 from ringlog.queue.connection import Connection
 from ringlog.queue.custom_store import CustomStore
 
@@ -160,7 +161,9 @@ async def init(
     target: str | Sequence[str] | Path | None = bootstrap_servers
     if target is None:
         folder = Path(DEFAULT_DATA_DIR if data_dir is None else data_dir)
-        target = os.environ.get("RINGLOG_BOOTSTRAP_SERVERS") or folder.absolute()
+        target = (
+            DefaultAddress(os.environ.get("RINGLOG_BOOTSTRAP_SERVERS", "")) or folder.absolute()
+        )
     session = _sessions.get(os.getpid())
     if credentials and isinstance(target, Path) and active_session() is None:
         raise InvalidArgument(

@@ -4,30 +4,76 @@ pytest loads this module in every run where ringlog is installed, so it imports 
 ringlog until a test asks for a fixture.
 """
 
-from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Any, cast
 
 import pytest
 
 from ringlog import testing
 
+_SERVERS = pytest.StashKey[dict[str, Any]]()
+"""A test's running servers, by the name of their fixture."""
+_HAS_MOVED_CLIENTS = pytest.StashKey[bool]()
+
 
 @pytest.fixture
-def ringlog_broker(
-    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
-) -> "Iterator[testing.LocalBroker]":
+def ringlog_broker(request: pytest.FixtureRequest) -> "testing.LocalBroker":
     """A new, empty ringlog broker. Clients without `bootstrap_servers` connect to it."""
-    with testing.LocalBroker(directory=tmp_path_factory.mktemp("ringlog")) as broker:
-        monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", broker.address)
-        monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
-        yield broker
+    return cast("testing.LocalBroker", _activate(request, "ringlog_broker"))
 
 
 @pytest.fixture
-def ringlog_cluster(
-    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
-) -> "Iterator[testing.LocalCluster]":
+def ringlog_cluster(request: pytest.FixtureRequest) -> "testing.LocalCluster":
     """A new, empty cluster of three ringlog brokers. It needs Java and ZooKeeper installed."""
-    with testing.LocalCluster(3, directory=tmp_path_factory.mktemp("ringlog")) as cluster:
-        monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", cluster.address)
-        monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
-        yield cluster
+    return cast("testing.LocalCluster", _activate(request, "ringlog_cluster"))
+
+
+@pytest.fixture(autouse=True)
+def _ringlog_first(request: pytest.FixtureRequest) -> None:
+    """Start a test's brokers first and stop them last, as its other fixtures may use clients."""
+    for name in _fixtures_of(request.node):
+        _activate(request, name)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Let a test without our fixtures find the clients as the application made them."""
+    if item.config.stash.get(_HAS_MOVED_CLIENTS, default=False) and not _fixtures_of(item):
+        from ringlog.testing.redirect import return_clients
+
+        item.config.stash[_HAS_MOVED_CLIENTS] = False
+        return_clients()
+
+
+def _fixtures_of(item: pytest.Item) -> list[str]:
+    """Return our fixtures that a test uses. A project may have its own with the same names."""
+    definitions = getattr(getattr(item, "_fixtureinfo", None), "name2fixturedefs", {})
+    return [
+        name
+        for name in definitions
+        if name in {"ringlog_broker", "ringlog_cluster"}
+        and definitions[name][-1].func.__module__ == __name__
+    ]
+
+
+def _activate(request: pytest.FixtureRequest, name: str) -> object:
+    """Start a fixture's servers unless they are running, and name them in the environment."""
+    from ringlog.testing.redirect import redirected
+
+    # Another fixture may change the variables in between. One patcher undoes all of that in order.
+    monkeypatch = request.getfixturevalue("monkeypatch")
+    running = request.node.stash.setdefault(_SERVERS, {})
+    if name not in running:
+        folder = request.getfixturevalue("tmp_path_factory").mktemp("ringlog")
+        stack = ExitStack()
+        request.addfinalizer(stack.close)
+        if name == "ringlog_broker":
+            running[name] = stack.enter_context(testing.LocalBroker(directory=folder))
+        else:
+            running[name] = stack.enter_context(testing.LocalCluster(3, directory=folder))
+        stack.callback(running.pop, name)
+        request.config.stash[_HAS_MOVED_CLIENTS] = True
+        stack.enter_context(redirected(running[name].address))
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", running[name].address)
+    monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
+    return running[name]

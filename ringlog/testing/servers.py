@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Self, TypeVar
 
 from ringlog.broker.config.sources import PREFIX, check_setting_name
-from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client import Admin, BatchProducer, Consumer, JsonSerializer, Record
 from ringlog.client.errors import (
     DeadlineExceeded,
     InvalidArgument,
@@ -40,6 +40,7 @@ _POLL_S = 0.02
 _DEFAULT_SETTINGS = {"disk_reserve_bytes": 0}
 """Temporary directories are often on file systems smaller than the usual reserve."""
 
+_PLAIN = (bytes, bytearray, memoryview, str, type(None))
 _KAFKA_LISTEN = f"{PREFIX}KAFKA_LISTEN"
 
 
@@ -198,16 +199,20 @@ class _LocalServers(ABC):
             if topic not in admin.list_topics():  # while a broker is down, creating would fail
                 admin.create_topic(topic, partitions)
 
-    def produce(
-        self, topic: str, *values: bytes | str | Envelope | None, key: bytes | str | None = None
-    ) -> None:
-        """Store one record for each value, creating the topic with one partition if needed."""
+    def produce(self, topic: str, *values: object, key: bytes | str | None = None) -> None:
+        """Store one record for each value, creating the topic with one partition if needed.
+
+        Bytes, strings, envelopes and None are sent as they are, and anything else as JSON.
+        """
         self.create_topic(topic)
+        to_json = JsonSerializer()
         with BatchProducer(self.address, credentials=self.credentials) as producer:
             deliveries = [
                 producer.send(topic, key=key, **value.to_message())
                 if isinstance(value, Envelope)
-                else producer.send(topic, value, key)
+                else producer.send(
+                    topic, value if isinstance(value, _PLAIN) else to_json(value), key
+                )
                 for value in values
             ]
             for delivery in deliveries:

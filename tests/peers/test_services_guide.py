@@ -105,7 +105,7 @@ def post(port, path, **options):
 
 
 def test_its_test_passes(project, site):
-    assert "1 passed" in project.run("pytest --basetemp pytest")
+    assert "2 passed" in project.run("pytest --basetemp pytest")
     assert str(site) in run(
         sys.executable,
         "-c",

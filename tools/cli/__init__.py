@@ -23,36 +23,53 @@ from ringlog.tools.cli.output import escape_text, show_warnings
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, exit_code, interrupted_by
 
-COMMANDS = {
-    "broker": "broker",
-    "topic": "topic",
-    "cluster": "cluster",
-    "produce": "records.produce",
-    "job": "records.job",
-    "consume": "records.consume",
-    "export": "records.export",
-    "worker": "worker.command",
-    "group": "group",
-    "dlq": "dlq",
-    "scheduled": "records.scheduled",
-    "transaction": "transaction",
-    "keys": "security.keys",
-    "user": "security.user",
-    "acl": "security.acl",
-    "quota": "security.quota",
-    "mirror": "copying.mirror",
-    "import": "copying.imports",
-    "backup": "copying.backup",
-    "restore": "copying.restore",
-    "console": "console",
-    "schema-registry": "schema_registry",
-    "top": "top",
-    "log": "log",
-    "doctor": "doctor",
-    "bench": "bench",
-    "simulate": "simulate",
-    "soak": "soak",
+SECTIONS = {
+    "Brokers and topics": [
+        ("broker", "broker", "Run a broker, standalone or in a cluster."),
+        ("topic", "topic", "Create, describe, alter and delete topics."),
+        ("cluster", "cluster", "Inspect, change or try out a cluster."),
+    ],
+    "Records": [
+        ("produce", "records.produce", "Send files or standard input to a topic."),
+        ("job", "records.job", "List and delete import jobs."),
+        ("consume", "records.consume", "Write records to standard output."),
+        ("export", "records.export", "Write records to a file or a Delta table."),
+        ("scheduled", "records.scheduled", "Manage records that are delivered later."),
+        ("transaction", "transaction", "List and abort transactions."),
+    ],
+    "Consumer groups": [
+        ("worker", "worker.command", "Call a Python function for each record."),
+        ("group", "group", "Manage groups and their offsets."),
+        ("dlq", "dlq", "Show, redrive and discard dead letters."),
+    ],
+    "Security": [
+        ("keys", "security.keys", "Create, show and replace key files."),
+        ("user", "security.user", "Manage users, their keys and their passwords."),
+        ("acl", "security.acl", "Allow and deny operations to users."),
+        ("quota", "security.quota", "Limit each user's byte rates and connections."),
+    ],
+    "Copies": [
+        ("mirror", "copying.mirror", "Keep a standby site, and fail over to it."),
+        ("import", "copying.imports", "Copy topics and group offsets from Kafka."),
+        ("backup", "copying.backup", "Control the continuous backup."),
+        ("restore", "copying.restore", "Restore topics and groups from a backup."),
+    ],
+    "Services": [
+        ("console", "console", "Serve the web console."),
+        ("schema-registry", "schema_registry", "Serve a schema registry."),
+    ],
+    "Diagnosis and tests": [
+        ("top", "top", "Show health, throughput and lag, live."),
+        ("log", "log", "Inspect, verify and repair log files."),
+        ("doctor", "doctor", "Check every broker, and suggest fixes."),
+        ("bench", "bench", "Measure throughput, latency and resource use."),
+        ("simulate", "simulate", "Run deterministic fault simulations."),
+        ("soak", "soak", "Test a cluster with numbered records."),
+    ],
 }
+"""Each subcommand's name, module and summary, so that `--help` need not import them."""
+
+COMMANDS = {name: module for rows in SECTIONS.values() for name, module, _ in rows}
 """Maps each subcommand to the module in this package that defines its click `command`."""
 
 
@@ -62,6 +79,13 @@ class _LazyGroup(click.Group):
     def list_commands(self, ctx: click.Context) -> list[str]:
         del ctx
         return list(COMMANDS)
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        del ctx
+        width = max(map(len, COMMANDS))
+        for title, rows in SECTIONS.items():
+            with formatter.section(title):
+                formatter.write_dl([(name.ljust(width), summary) for name, _, summary in rows])
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         del ctx

@@ -3,6 +3,7 @@
 from ringlog.broker.config.topic import settings_table
 from ringlog.tools.pages.client_page import client_pages
 from ringlog.tools.pages.commands_page import commands_page
+from ringlog.tools.pages.kafka_names_page import kafka_names_page
 from ringlog.tools.pages.protocol_page import protocol_page
 from ringlog.tools.pages.settings_page import settings_page
 
@@ -12,6 +13,7 @@ def pages() -> dict[str, str]:
     return {
         **{f"docs/reference/{name}": text for name, text in client_pages().items()},
         "docs/reference/commands.md": commands_page(),
+        "docs/reference/kafka-names.md": kafka_names_page(),
         "docs/internals/protocol.md": protocol_page(),
         "docs/reference/settings.md": f"{settings_page()}\n## Topic settings\n\n{settings_table()}",
     }

@@ -115,7 +115,8 @@ async def test_describe_broker_by_address(broker: ScriptedBroker) -> None:
 
 def test_every_operation_has_an_async_method() -> None:
     calls = {name for name in dir(AdminCalls) if not name.startswith("_")}
-    assert calls == {name for name in vars(AsyncAdmin) if not name.startswith("_")} - {"close"}
+    methods = (name for name, member in vars(AsyncAdmin).items() if callable(member))
+    assert calls == {name for name in methods if not name.startswith("_")} - {"close"}
 
 
 @looped
