@@ -6,6 +6,8 @@ RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir "
 
 FROM python:3.11-slim
 COPY --from=build /opt/ringlog /opt/ringlog
+# The base image has no bytecode, and our user cannot write any, so each health check would compile its imports.
+RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=1)"
 RUN useradd --uid 10001 --no-create-home ringlog && install -d -o ringlog -g ringlog /var/lib/ringlog
 USER 10001
 # The listeners are on loopback, and Kafka's is off until RINGLOG_KAFKA_LISTEN is set.

@@ -52,6 +52,22 @@ jobs:
       - if: failure()
         uses: ./.github/actions/upload-failed-tests
 
+  compose:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      COMPOSE_FILE: deploy/compose.yaml
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: docker compose up --build --wait
+      - run: pip install .
+      - run: tools/check_cluster 127.0.0.1:6001,127.0.0.1:6002,127.0.0.1:6003 "docker compose restart broker\$1"
+      - if: failure()
+        run: docker compose logs
+
   wheels:
     runs-on: ${{ matrix.runner }}
     strategy:

@@ -1,5 +1,6 @@
 """The image, the Compose file and the Kubernetes manifests start brokers and consoles that work."""
 
+import os
 import re
 import ssl
 import subprocess
@@ -23,7 +24,8 @@ from tests.deploy.containers import (
     kubernetes_containers,
 )
 from tests.fixtures.certificates import make_certificate
-from tests.fixtures.processes import ringlog
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import environment, ringlog
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
@@ -90,6 +92,29 @@ def test_compose_file_serves_both_protocols_and_the_console(tmp_path, zookeeper)
             url = f"http://{host.address('console', 8080)}/topics"
             until(lambda: "orders" in web.get(url).text, "the console lists the topic")
         stop_all(processes[:-1])
+
+
+@pytest.mark.cluster
+def test_the_workflows_script_runs_the_four_jobs_through_a_restart(tmp_path, zookeeper):
+    *containers, _ = compose_containers()
+    chosen = tmp_path / "chosen"
+    restart = 'echo "$1" > new; mv new chosen; while [ -e chosen ]; do sleep 0.1; done'
+    shell = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    with LocalHost(tmp_path, containers, zookeeper.hosts) as host:
+        processes = start_all(host, containers)
+        servers = ",".join(host.address(f"broker{number}", 6555) for number in (1, 2, 3))
+        command = [ROOT / "tools/check_cluster", servers, restart]
+        with subprocess.Popen(command, cwd=tmp_path, env=shell, stdout=subprocess.PIPE) as script:
+            until(lambda: chosen.exists() or script.poll() is not None, timeout_s=150)
+            index = int(chosen.read_text()) - 1
+            try:
+                stop_all([processes[index]])
+                start_all(host, [containers[index]])
+            finally:
+                chosen.unlink()
+            output, _ = script.communicate()
+    assert script.returncode == 0
+    assert b"10,000 of 10,000 orders: none lost, none duplicated" in output
 
 
 @pytest.mark.cluster
