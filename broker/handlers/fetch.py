@@ -134,7 +134,7 @@ class _Read:
                 result = self.view(result)
         if result is None:
             return None
-        if self.cutter is None or not result.data:
+        if self.cutter is None or self.cutter.wants_all(result.data, result.next_offset):
             self.cost_bytes = len(result.data)
             return result
         cut = self.cutter.from_read(result.data, is_quick=cached_only)

@@ -83,20 +83,32 @@ class RangeCutter:
         self._max_bytes = max_bytes
         self._max_batch_bytes = max_batch_bytes
 
+    def wants_all(self, data: Buffer, next_offset: int) -> bool:
+        """Return True if these batches need no cutting, as is usual at the end of a log."""
+        start, end = self.ranges[0]
+        return not data or (next_offset <= end and read_header(data).base_offset == start)
+
     def from_indexed(self) -> Cut | None:
         """Return the result if it needs no read."""
+        if not self._indexed:
+            return None
         cut = Cut()
         for start, end in self.ranges:
             while (offset := max(start, cut.next_offset)) < end:
                 batch = batch_with(self._indexed, offset)
                 if batch is None:
-                    # A read starts at the first range. If it had to begin with a large batch, it
-                    # would hardly get further than this.
-                    first_bytes = cut.used[0][0].header.size_bytes if cut.used else 0
-                    return cut if 2 * first_bytes > self._max_bytes else None
+                    return cut if cut.used and self._is_large(cut.used[0][0].header) else None
                 if not self._add_cut(cut, batch, offset, end):
                     return cut
         return cut
+
+    def _is_large(self, first: BatchHeader) -> bool:
+        """Return True if the reader had better ask again than have its first batch read again.
+
+        That holds if the batch would take up most of a read, or is much larger than the ranges.
+        """
+        span = self.ranges[-1][1] - self.ranges[0][0]
+        return 2 * first.size_bytes > self._max_bytes or first.record_count > 4 * span
 
     def from_read(self, data: Buffer, *, is_quick: bool) -> Cut | None:
         """Cut verified batches, of which the first has the first wanted offset.

@@ -81,6 +81,13 @@ def test_batch_is_read_and_decompressed_once_for_all_its_jobs(compression, read_
     assert bench.core.fetch.batches.size_bytes == 0
 
 
+def test_small_lease_across_two_batches_does_not_read_the_first_again(read_sizes):
+    bench = log_of(100, 100)
+    fetch(bench, (0, 1))
+    assert fetch(bench, (98, 102)) == {98: [98, 99]}
+    assert len(read_sizes) == 1
+
+
 def test_read_of_small_batches_ends_near_the_last_range(read_sizes):
     bench = log_of(*[5] * 200)
     assert fetch(bench, (7, 12)) == {7: [7, 8, 9, 10, 11]}
