@@ -249,7 +249,10 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/metrics/partitions.py": ("threading", "a scrape waits for followers to catch up"),
     "broker/metrics/collector.py": ("time", "the clock of the histograms"),
     "broker/kafka/listener.py": ("selectors socket", "accepts and polls Kafka connections"),
-    "broker/kafka/connection.py": ("selectors socket", "reads and writes one Kafka connection"),
+    "broker/kafka/connection.py": (
+        "select selectors socket",
+        "reads and writes one Kafka connection",
+    ),
     "broker/cluster/arbiter_lease.py": ("threading", "the thread that renews the lease"),
     "broker/backup/agent.py": ("threading", "joins the threads of the backup"),
     "broker/backup/threads.py": ("*", "the real threads and clocks of the backup"),
