@@ -355,16 +355,18 @@ class Target:
         with Consumer(bootstrap_servers=config.bootstrap, credentials=config.credentials) as reader:
             return [(one.offset, one.value) for one in reader.replay(topic) if not one.partition]
 
-    def write_groups(
-        self, rows: Iterable[mi.GroupProgress], *, only_checks: bool = False
-    ) -> dict[str, RinglogError]:
+    def write_groups(self, rows: Iterable[mi.GroupProgress]) -> dict[str, RinglogError]:
         """Store the groups' progress, cut off at `ends`. The rows' topic UUIDs are ignored.
-
-        With `only_checks`, which needs `RESTORE_HOLDS`, nothing is stored.
 
         Returns:
             The error of each group that was left out, because it is invalid or already runs here.
         """
+        return self._import_groups(rows, only_checks=False)
+
+    def _import_groups(
+        self, rows: Iterable[mi.GroupProgress], *, only_checks: bool
+    ) -> dict[str, RinglogError]:
+        """`only_checks` needs brokers with `RESTORE_HOLDS`."""
         groups: dict[str, list[mi.GroupProgress]] = defaultdict(list)
         for row in rows:
             if not row.topic:  # only the group's settings
@@ -397,7 +399,7 @@ class Target:
         """Wait until these groups have let go of the topics. Return those that still have not."""
         reading: list[str] = []
         for polls in range(READER_POLLS):
-            refused = self.write_groups(rows, only_checks=True)
+            refused = self._import_groups(rows, only_checks=True)
             reading = [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]
             if not reading:
                 break

@@ -56,6 +56,8 @@ def check_restore(site, name="target"):
 
 def check_after_expiry(site):
     with start(site, auto_raise_feature_level=True, backup_retention_ms=1000) as broker:
+        # The data directory is a copy, in which nothing expires without this.
+        assert site.run("backup", "claim", "--yes", "-b", broker.address)[0] == 0
         tiering.expire_all(site, broker)
         assert values_in(contents(broker)[0]) == EXPECTED
         assert not site.now(broker)["problems"]
