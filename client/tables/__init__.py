@@ -7,5 +7,5 @@
 - Out of a topic: `rows` parses values, and `text` writes them as CSV or JSON. For Arrow,
   `inference` finds the type of each column, and `arrays` converts values to it.
 
-All modules but `rows` and `text` need the extra `arrow`.
+All modules but `cell_types`, `rows` and `text` need the extra `arrow`.
 """

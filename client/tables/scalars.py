@@ -5,7 +5,7 @@ import re
 import struct
 from collections.abc import Iterable
 from contextlib import suppress
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from decimal import Context, Decimal
 from types import NoneType
 from typing import Any, NamedTuple
@@ -14,7 +14,10 @@ import msgspec
 import pyarrow as pa
 from pyarrow import types
 
+from ringlog.client.runtime.arguments import is_too_early
+from ringlog.client.tables.cell_types import typed
 from ringlog.client.tables.column_types import NOT_FINITE
+from ringlog.client.tables.text import to_json
 
 _DATE = r"\d{4}-\d\d-\d\d"
 _TIME = _DATE + r"T\d\d:\d\d:\d\d(?:\.\d{1,9})?"
@@ -30,6 +33,8 @@ _TIME_TYPES = {
 _ANY_TIME = re.compile(_DATE + r"[T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[-+]\d\d(:?\d\d)?)?")
 _DECIMAL_TEXT = re.compile(r"-?(0|[1-9][0-9]*)\.[0-9]+")
 _INTEGER_TEXT = re.compile(r"0|-?[1-9][0-9]*")
+_ROUNDED = "are rounded"
+_IN_UTC = "have a time zone, and fill its timestamp_ntz column in UTC"
 _FLOAT32 = struct.Struct("<f")
 
 INFERRED_TYPES = (
@@ -124,6 +129,8 @@ class Cell(NamedTuple):
     value: object
     is_exact: bool
     """False if it has lost a time zone, digits or its spelling."""
+    change: str = ""
+    """What has happened to the value, if that deserves a warning."""
 
 
 def nearest_cell(value: object, kind: pa.DataType) -> Cell | None:
@@ -142,17 +149,60 @@ def nearest_cell(value: object, kind: pa.DataType) -> Cell | None:
     return None if exact_type([value], [kind]) is None else Cell(value, is_exact=True)
 
 
+def declared_cell(value: object, kind: pa.DataType) -> Cell | None:
+    """Like `nearest_cell`, but also take a value of another kind that has one plain reading."""
+    if (cell := nearest_cell(value, kind)) is not None:
+        return cell
+    if types.is_string(kind):
+        return Cell(to_json(value).decode(), is_exact=False)
+    text = value.strip() if isinstance(value, str) else to_json(value).decode()
+    if not text:
+        return Cell(None, is_exact=False)
+    with suppress(ValueError, ArithmeticError):
+        reading = _reading(text, kind)
+        if (cell := nearest_cell(reading, kind)) is not None:
+            # "7" can be written again from its cell, and "007" cannot.
+            return cell._replace(is_exact=cell.is_exact and to_json(reading).decode() == value)
+    return None
+
+
+def _reading(text: str, kind: pa.DataType) -> object:
+    """Return what a text means in a column of this type. Raises ValueError or ArithmeticError."""
+    if types.is_boolean(kind):
+        return typed(text, "bool")
+    if types.is_integer(kind):
+        return typed(text, "int")
+    if types.is_floating(kind) or types.is_decimal(kind):
+        typed(text, "float")  # Decimal alone would also take 1_000
+        number = Decimal(text)
+        if not number.is_finite():
+            return str(number)
+        if text.lstrip("+-").isdigit():
+            return int(number)
+        return float(number) if Decimal(str(float(number))) == number else number
+    if types.is_date(kind):
+        return re.sub(r"[T ]00:00(:00(\.0+)?)?$", "", text)
+    if not types.is_timestamp(kind):
+        raise ValueError(f"text has no other reading as {kind}")
+    if _INTEGER_TEXT.fullmatch(text) and not is_too_early(abs(int(text))):
+        return (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=int(text))).isoformat()
+    return f"{text}T00:00:00" if re.fullmatch(_DATE, text) else text
+
+
 def _time_cell(text: str, kind: pa.DataType) -> Cell | None:
     is_usual = kind in _TIME_TYPES and _TIME_TYPES[kind].fullmatch(text) is not None
     if types.is_date(kind):
         return Cell(date.fromisoformat(text).isoformat(), is_exact=True) if is_usual else None
     found = _ANY_TIME.fullmatch(text)
-    if found is None or (found[3] is None) != (kind.tz is None):
-        return None  # a missing zone is never guessed, and a given one never dropped
+    if found is None or (found[3] is None and kind.tz is not None):
+        return None  # a missing zone is never guessed
     moment = datetime.fromisoformat(text)
-    if kind.tz is not None:
+    if found[3] is not None:
         moment = moment.astimezone(UTC)
-    return Cell(moment.isoformat(), is_usual and len(found[2] or "") <= len(".123456"))
+        if kind.tz is None:
+            return Cell(moment.replace(tzinfo=None).isoformat(), is_exact=False, change=_IN_UTC)
+    excess = (found[2] or "")[len(".123456") :]
+    return Cell(moment.isoformat(), is_usual and not excess, _ROUNDED if excess.strip("0") else "")
 
 
 def _decimal_cell(value: object, kind: pa.Decimal128Type) -> Cell | None:
@@ -165,7 +215,9 @@ def _decimal_cell(value: object, kind: pa.Decimal128Type) -> Cell | None:
     rounded = number.quantize(Decimal(1).scaleb(-kind.scale), context=Context(kind.precision))
     if rounded.is_nan() or (rounded != number and kind.scale == 0):
         return None
-    return Cell(rounded, rounded == number and not is_integer_text)
+    return Cell(
+        rounded, rounded == number and not is_integer_text, "" if rounded == number else _ROUNDED
+    )
 
 
 def _float_cell(value: Any, kind: pa.DataType) -> Cell | None:  # noqa: ANN401 any parsed value
@@ -178,4 +230,5 @@ def _float_cell(value: Any, kind: pa.DataType) -> Cell | None:  # noqa: ANN401 a
         (number,) = _FLOAT32.unpack(_FLOAT32.pack(number))
     if math.isinf(number) or (type(value) is int and number != value):
         return None  # a rounded id would be another id
-    return Cell(number, number == value or float(f"{number:.6g}") == value)
+    is_exact = number == value or float(f"{number:.6g}") == value
+    return Cell(number, is_exact, "" if is_exact else _ROUNDED)

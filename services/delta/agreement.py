@@ -63,7 +63,11 @@ def _compared_with_rows(
             rewound[name] = end if is_lost else absent.start
             partitions.append(f"{topic.name}-{number}")
     text = f"the table lacks the last exported rows of {some_of(partitions)}"
-    if (
+    origin = table.origin
+    is_deleted = origin.deleted_at is not None and origin.restored_at is None
+    if rewound and is_deleted and "rewound" not in stops.accepted:
+        stops.warn(f"{text}, after the DELETE in version {origin.deleted_at}; they stay deleted")
+    elif (
         rewound
         and stops.check(f"{text}, after a RESTORE or DELETE", "rewound", "missing") == "rewound"
     ):

@@ -1,7 +1,7 @@
 """Grows a table's schema to hold new values. This module does no I/O."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal
 from itertools import chain
 from typing import Any
@@ -121,6 +121,15 @@ def holds_local_times(kind: pa.DataType) -> bool:
     """Return True if a type has times without a zone, at any depth."""
     inner = (kind.field(number).type for number in range(kind.num_fields))
     return kind == LOCAL_TIME or any(map(holds_local_times, inner))
+
+
+def leaves_of(kind: pa.DataType, path: Path = ()) -> Iterator[tuple[Path, pa.DataType]]:
+    """Yield the fields that are no objects, at any depth. An array or a map is one field."""
+    if types.is_struct(kind):
+        for one in kind:
+            yield from leaves_of(one.type, (*path, one.name))
+    else:
+        yield path, kind
 
 
 def is_widened(old: pa.DataType, new: pa.DataType) -> bool:

@@ -15,6 +15,7 @@ from pyarrow import parquet
 
 from ringlog.services.delta.history import Actions
 from ringlog.services.delta.rows import DAY
+from ringlog.services.delta.statistics import statistics_of
 
 _DATA_FILE = re.compile(
     rf"(_change_data/)?({DAY}=[^/]+/)?(part|cdc)-\d+-[0-9a-f-]{{36}}[-.]c\d+(\.\w+)?\.parquet"
@@ -50,7 +51,6 @@ class Files:
             parquet.write_table(part, buffer, compression="zstd", store_schema=False)
             data = buffer.getvalue()
             self._put(path, data)
-            stats = {"numRecords": len(part), "minValues": {}, "maxValues": {}, "nullCount": {}}
             added.append(
                 AddAction(
                     path=path,
@@ -58,7 +58,7 @@ class Files:
                     partition_values={DAY: one["values"]},
                     modification_time=int(time.time() * 1000),
                     data_change=True,
-                    stats=json.dumps(stats),
+                    stats=statistics_of(part),
                 )
             )
         return added

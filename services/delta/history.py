@@ -20,6 +20,7 @@ class Origin(NamedTuple):
     """The last commit of an export that was not undone, or None if the log has none."""
     restored_at: int | None = None
     repaired_at: int | None = None
+    deleted_at: int | None = None
 
 
 def origin_of(newest: int, read: Callable[[int], Actions | None]) -> Origin:
@@ -39,6 +40,8 @@ def origin_of(newest: int, read: Callable[[int], Actions | None]) -> Origin:
             found = found._replace(restored_at=found.restored_at or version)
         elif "FSCK" in operations and _changed_files(actions):
             found = found._replace(repaired_at=version)
+        elif "DELETE" in operations and _changed_files(actions):
+            found = found._replace(deleted_at=version)
         elif any(one["txn"]["appId"] == COMMIT for one in actions if "txn" in one):
             return found._replace(version=version)
     return found

@@ -1,5 +1,6 @@
 """Turns the raw batches of one commit into rows with the table's columns."""
 
+import shlex
 from collections.abc import Callable
 from functools import cache
 from typing import NamedTuple
@@ -11,9 +12,9 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.tables.arrays import to_columns
 from ringlog.client.tables.rows import MAX_WARNINGS
 from ringlog.client.tables.text import to_json
-from ringlog.services.delta.columns import Growth, Path
+from ringlog.services.delta.columns import LOCAL_TIME, Growth, Path, leaves_of
 from ringlog.services.delta.declared import Declared, type_at, with_column
-from ringlog.services.delta.misfits import Misfits, sift
+from ringlog.services.delta.misfits import Fitting, Misfits, sift
 
 DAY = "_day"
 MISFITS = "_misfits"
@@ -63,24 +64,38 @@ class _Converted(NamedTuple):
     rows: pa.RecordBatch
     fields: pa.StructType
     lacking: set[str]
+    fitting: Fitting
 
 
 class RowMaker:
     """Converts the batches of one export."""
 
     def __init__(
-        self, source: FieldTable, can_widen: Callable[[Path], bool], warn: Callable[[str], None]
+        self,
+        source: FieldTable,
+        declared: Declared,
+        can_widen: Callable[[Path], bool],
+        warn: Callable[[str], None],
     ) -> None:
         self._source = source
+        self._declared = declared
         self._can_widen = can_widen
         self._warn = warn
         self._fixed: set[Path] = set()
         self._warned: set[str] = set()
 
     def rows(
-        self, batches: list[pa.RecordBatch], schema: pa.Schema, *, has_local_times: bool
+        self,
+        batches: list[pa.RecordBatch],
+        schema: pa.Schema,
+        stored: pa.Schema,
+        *,
+        has_local_times: bool,
     ) -> pa.Table:
-        """Return the rows, with `schema` or one that has grown from it."""
+        """Return the rows, with `schema` or one that has grown from it.
+
+        Raises InvalidArgument if no value fits a declared column that is not `stored` yet.
+        """
         own = [one for one in schema if one.name in _OWN]
         if RAW_VALUE in schema.names:
             return pa.Table.from_batches([_batch(raw, schema, {}, {}) for raw in batches], schema)
@@ -93,7 +108,10 @@ class RowMaker:
         for index, raw in enumerate(batches):
             if done[index].fields != fields:
                 done[index] = self._convert(raw, own, fields, None)
-            self._warn_of_misfits(done[index].lacking)
+        self._check_declared([one.fitting for one in done], stored)
+        self._warn_of_local_times(fields, schema)
+        for one in done:
+            self._warn_of_misfits(one)
         return pa.Table.from_batches([one.rows for one in done], pa.schema([*own, *fields]))
 
     def _convert(
@@ -101,28 +119,57 @@ class RowMaker:
     ) -> _Converted:
         parsed = self._source.parse(raw, is_survey=growth is None)
         rows = list(parsed.values())
-        sifted = sift(rows, fields)
+        fitting = Fitting(self._declared)
+        sifted = sift(rows, fields, fitting)
         if sifted.misfits and growth and (grown := growth.grown(rows, fields)) != fields:
             fields = grown
-            sifted = sift(rows, fields)
+            sifted = sift(rows, fields, fitting)
         arrays = to_columns(sifted.cells, list(fields), selects=True)
         columns = dict(zip(fields.names, arrays, strict=True))
         kept = raw.take(pa.array(list(parsed), pa.int32())) if len(rows) < len(raw) else raw
         batch = _batch(kept, pa.schema([*own, *fields]), columns, sifted.misfits)
-        return _Converted(batch, fields, sifted.lacking)
+        return _Converted(batch, fields, sifted.lacking, fitting)
 
     def _may_widen(self, path: Path) -> bool:
         if path not in self._fixed and not self._can_widen(path):
             self._fixed.add(path)
         return path not in self._fixed
 
-    def _warn_of_misfits(self, names: set[str]) -> None:
-        for name in sorted(names - self._warned):
-            if len(self._warned) < MAX_WARNINGS:
-                self._warned.add(name)
-                self._warn(
-                    f"some values in field {name!r} fit no column, and stay as JSON in {MISFITS}"
+    def _check_declared(self, fittings: list[Fitting], stored: pa.Schema) -> None:
+        """A column's type cannot be corrected once it is committed."""
+        for path, kind in self._declared.items():
+            unfit = [one.unfit[path] for one in fittings if path in one.unfit]
+            is_filled = any(path in one.filled for one in fittings)
+            if unfit and not is_filled and type_at(pa.struct(stored), path) is None:
+                raise InvalidArgument(
+                    f"no value in field {'.'.join(path)!r} fits the type {kind}; the first is "
+                    f"{to_json(unfit[0]).decode()[:60]}",
+                    hint="correct or omit that --column-type; the column has not been created",
                 )
+
+    def _warn_of_local_times(self, fields: pa.StructType, before: pa.Schema) -> None:
+        for path, kind in leaves_of(fields):
+            if kind == LOCAL_TIME and type_at(pa.struct(before), path) is None:
+                name = ".".join(path)
+                self._warn(
+                    f"field {name!r} becomes a timestamp_ntz column; to keep it as text, export "
+                    f"to a new place with --column-type {shlex.quote(f'{name}=string')}"
+                )
+
+    def _warn_of_misfits(self, converted: _Converted) -> None:
+        for name in sorted(converted.lacking):
+            self._warn_once(
+                f"some values in field {name!r} fit no column, and stay as JSON in {MISFITS}"
+            )
+        for path, change in sorted(converted.fitting.changes):
+            self._warn_once(
+                f"some values in field {'.'.join(path)!r} {change}; {MISFITS} has the originals"
+            )
+
+    def _warn_once(self, text: str) -> None:
+        if text not in self._warned and len(self._warned) < MAX_WARNINGS:
+            self._warned.add(text)
+            self._warn(text)
 
 
 def _batch(

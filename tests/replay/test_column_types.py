@@ -6,6 +6,7 @@ from datetime import UTC, date, datetime
 from decimal import Decimal
 
 import pyarrow as pa
+import pytest
 from deltalake import DeltaTable, Schema
 from pyarrow import parquet
 
@@ -65,6 +66,24 @@ GIVEN = [  # a column's type, a value, its cell, and whether `_misfits` has the 
     (COUNTS, {"a": "1"}, None, True),
     (pa.map_(pa.int32(), pa.int32()), {"01": 1}, None, True),
 ]
+DECLARED = [  # the same for `--column-type`
+    ("int", "7", 7, False),
+    ("int", " 007", 7, True),
+    ("int", "7.0", 7, True),
+    ("int", "", None, True),
+    ("float", "0.1", 0.1, False),
+    ("float", "1e3", 1000, True),
+    ("float", "-inf", float("-inf"), True),
+    ("bool", "true", True, False),
+    ("bool", "No", False, True),
+    ("bool", 1, True, True),
+    ("string", 7, "7", True),
+    ("string", {"a": [True]}, '{"a":[true]}', True),
+    ("decimal(10,2)", "+.5", Decimal("0.5"), True),
+    ("date", "2024-07-01 00:00:00", NOON.date(), True),
+    ("timestamp", 1_719_835_200_000, NOON, True),
+    ("timestamp_ntz", "2024-07-01", NOON.replace(hour=0, tzinfo=None), True),
+]
 
 
 def table_of(site, *options, code=0):
@@ -96,11 +115,11 @@ def test_columns_that_the_owner_adds_get_what_they_can_represent(site):
 
 
 def test_declared_types_hold_and_change_no_existing_column(site):
-    site.send([{"sum": 1, "n": 1.5, "in": {"at": "2024-07-01T13:00:00+01:00", "x": 1}}])
+    site.send([{"sum": 1, "n": 1.5, "in": {"at": "2024-07-01T13:00:00+01:00", "x": 1}}, {"n": 2}])
     options = [f"--column-type={one}" for one in ("sum=decimal(10,2)", "n=int", "in.at=timestamp")]
     table = table_of(site, *options)
     assert (table["sum"].type, table["n"].type) == (MONEY, pa.int64())
-    assert table["in"].to_pylist() == [{"at": NOON, "x": 1}]
+    assert table["in"].to_pylist() == [{"at": NOON, "x": 1}, None]
     for wrong in ("sum=float", "SUM=int", "_raw=string", "a=decimal(39,0)", "a"):
         assert table_of(site, "--column-type", wrong, code=2) == table
 
@@ -141,3 +160,44 @@ def test_an_empty_range_gets_the_columns_of_the_topic_or_a_warning(site):
     site.export("a.parquet", "--until=-1h")
     site.export("b.parquet")
     assert parquet.read_table(site.folder).to_pylist() == [{"item": "tea"}]
+
+
+def test_a_declared_column_takes_each_plain_reading(site):
+    site.send([{f"c{n}": case[1] for n, case in enumerate(DECLARED)}])
+    options = [f"--column-type=c{n}={case[0]}" for n, case in enumerate(DECLARED)]
+    (row,) = table_of(site, *options).to_pylist()
+    misfits = json.loads(row["_misfits"])
+    found = [(*case[:2], row[f"c{n}"], f"c{n}" in misfits) for n, case in enumerate(DECLARED)]
+    assert found == DECLARED
+    assert "warning" not in site.err
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [("int", "7.000"), ("float", "1,5"), ("timestamp", 1_719_835_200), ("timestamp", "2024-07-01")],
+)
+def test_a_type_that_no_value_fits_can_be_corrected(site, kind, value):
+    site.send({"a": {"b": one}} for one in (value, "", None))
+    assert not table_of(site, f"--column-type=a.b={kind}", code=2)
+    assert "no value in field 'a.b'" in site.err
+    assert table_of(site, "--column-type=a.b=string")["a"][0].as_py() == {"b": str(value)}
+
+
+def test_rounding_and_a_later_misfit_are_warnings(site):
+    for value, warning in (("1.239", "are rounded"), ("free", "fit no column")):
+        site.send([{"sum": value}])
+        table = table_of(site, "--column-type=sum=decimal(10,2)")
+        assert warning in site.err
+    assert table["sum"].to_pylist() == [Decimal("1.24"), None]
+
+
+def test_a_time_with_a_zone_fills_a_column_without_one_in_utc(site):
+    site.send([{"at": "2024-07-01T12:00:00"}])
+    table_of(site)
+    assert "--column-type at=string" in site.err
+    site.send([later := {"at": "2024-07-01T13:00:00+01:00"}])
+    table = table_of(site)
+    assert "in UTC" in site.err
+    assert "--column-type" not in site.err
+    assert table["at"].to_pylist() == [NOON.replace(tzinfo=None)] * 2
+    assert json.loads(table["_misfits"][1].as_py()) == later

@@ -10,7 +10,9 @@ import uuid
 from datetime import date
 from pathlib import Path
 
+import polars
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 from deltalake import DeltaTable, write_deltalake
 from deltalake.fs import DeltaStorageHandler
@@ -308,3 +310,45 @@ Files(sys.argv[1], {}).write_days(rows)
     command = [sys.executable, "-Bc", script, tmp_path]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert "File too large" in done.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize(("options", "kept"), [((), [0, 2]), (("--accept=rewound",), [0, 1, 2])])
+def test_the_newest_rows_are_deleted_after_their_commit_has_left_the_log(site, options, kept):
+    night(site, 0, 1)
+    expire_log(site)
+    owner(site).delete("n = 1")
+    send(site, [2])
+    assert numbers(site, *options) == kept
+    assert "DELETE" in site.err
+
+
+def test_the_statistics_of_many_days_skip_files_and_hide_no_row(site, monkeypatch):
+    monkeypatch.setattr("ringlog.services.delta.table.OPEN_DAYS", 2)
+    bounded = {
+        "n": [1, 2, 3],
+        "text": ["a", "b", "ü"],
+        "sum": ["0.10", "0.29", "1.15"],
+        "day": [f"2024-07-0{n}" for n in "123"],
+        "at": [f"2024-07-0{n}T12:00:00.000999Z" for n in "123"],
+        "local": [f"2024-07-0{n}T12:00:00.000999" for n in "123"],
+    }
+    others = {
+        "long": ["a", "b" * 999, None],
+        "x": [0.5, "Infinity", None],
+        "big": [1, 2**64 + 1, 3],
+    }
+    columns = bounded | others
+    values = [{name: column[n] for name, column in columns.items()} for n in range(3)]
+    site.send(({**one, "in": one} for one in values), times=DAYS)
+    for _ in ("appended", "rewritten"):
+        rows = export(site, "--partition-by=day", "--column-type=sum=decimal(10,2)")
+        dataset = owner(site).to_pyarrow_dataset()
+        scan = polars.scan_delta(str(site.folder / "table"))
+        for name in columns:
+            value = rows[name][1]
+            wanted = pc.field(name) == pa.scalar(value, dataset.schema.field(name).type)
+            assert dataset.count_rows(filter=wanted) == 1, name
+            assert len(scan.filter(polars.col(name) == value).collect()) == 1, name
+            files = [one for one in dataset.get_fragments(wanted) if "_day=2023" in one.path]
+            assert len(files) == 1 or name in others, name
+        send(site, [4.5])
