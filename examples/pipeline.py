@@ -64,13 +64,17 @@ def load() -> int:
 INBOX.mkdir(parents=True, exist_ok=True)
 for day, ids in {"monday": range(100), "tuesday": range(100, 200)}.items():
     rows = ({"id": n, "shop": "south" if n == 42 else "north", "cents": 500 + n} for n in ids)
-    (INBOX / f"{day}.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    path = INBOX / f"{day}.jsonl"
+    if not path.exists():  # writing it again would be a new delivery
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 execute(SCHEMA)
 
 with Admin() as admin:
     # 1. The job remembers which rows it has stored.
     admin.create_topic("sales", partitions=2, exist_ok=True)
-    ringlog("produce", "sales", str(INBOX), "--job", "nightly", "--key-field", "id")
+    ringlog(
+        "produce", "sales", str(INBOX), "--job=nightly", "--files-are=deliveries", "--key-field=id"
+    )
 
     # 2. The good rows wait for the database, and only the bad one becomes a dead letter.
     print("rows in the database:", load())

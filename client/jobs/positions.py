@@ -36,6 +36,8 @@ class FileState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A CRC-32 of the options with which it was last read."""
     types: dict[str, str] = {}
     """The types of the fields that its folders' names gave."""
+    header: tuple[str, tuple[str, ...]] | None = None
+    """The separator and column names of CSV, which may be from an earlier file of its log."""
     open_bytes: int = 0
     """The size of the last row, if that was sent without a line ending."""
     repeated: int = 0

@@ -15,6 +15,7 @@ from ringlog.client.jobs.writer import JobWriter
 from ringlog.tools.cli import main
 from tests.fixtures.seeds import seeds
 from tests.fixtures.software import needs
+from tests.jobs import histories
 from tests.jobs.conftest import append
 from tests.jobs.test_rotation import LOG
 
@@ -150,3 +151,25 @@ def test_appends_renames_copies_and_compression(target, seed):
             case ["run"]:
                 nights.run()
     nights.check()
+
+
+@seeds(0, 1, 2)
+@pytest.mark.parametrize("kind", ["deliveries", "logs"])
+def test_files_of_a_given_kind_are_sent_exactly(target, kind, seed):
+    expected = []
+    for arguments, lines in getattr(histories, kind)(random.Random(seed)):
+        assert "warning" not in target.job(*arguments, "--files-are", kind)
+        expected += lines
+    assert target.values() == expected
+
+
+@seeds(0, 1, 2)
+@pytest.mark.parametrize("kind", ["deliveries", "logs"])
+def test_a_wrong_guess_is_never_silent(target, capfd, kind, seed):
+    for arguments, lines in getattr(histories, kind)(random.Random(seed)):
+        before = target.values()
+        code = main(["produce", target.topic, *arguments, "--job=j", "-b", target.address])
+        text = capfd.readouterr().err
+        assert target.values() == before + lines or "--files-are" in text
+        if code:
+            break

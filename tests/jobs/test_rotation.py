@@ -43,7 +43,7 @@ def test_a_rotated_log_continues_before_the_new_one(target, name):
 
 def test_the_first_run_sends_the_oldest_file_first(target):
     for suffix, text in (("", "4\n"), (".1", "3\n"), (".2", "2\n"), (".10", "1\n")):
-        append(f"in/events.jsonl{suffix}", text)
+        os.utime(append(f"in/events.jsonl{suffix}", text), (0, 0))
     target.job("in")
     assert target.values() == [1, 2, 3, 4]
 
@@ -173,11 +173,12 @@ def test_files_that_were_written_together_are_not_the_same(target):
     assert target.values() == [1, 1]
 
 
+@pytest.mark.parametrize("copy", [shutil.copy, shutil.copy2])
 @pytest.mark.parametrize("suffix", ["", ".gz"])
-def test_a_truncated_log_may_get_the_same_lines_every_day(target, suffix):
+def test_a_truncated_log_may_get_the_same_lines_every_day(target, suffix, copy):
     target.job(append(LOG, "1\n").parent)
     for day in (1, 2):
-        move(shutil.copy(LOG, "copy"), f"{LOG}-2024030{day}{suffix}")
+        move(copy(LOG, "copy"), f"{LOG}-2024030{day}{suffix}")
         time.sleep(0.02)  # the times of files advance in ticks
         LOG.write_text("1\n")
         target.job("in")
@@ -225,14 +226,16 @@ def test_logs_with_the_same_first_line_and_a_skipped_night(target, rotate):
 def test_a_waiting_row_is_not_lost_in_silence(target):
     target.job(append("daily", "1\n2"), "--reused-names")
     move(append("next", "3\n"), "daily")
-    assert "before all its rows were sent" in target.job("daily", "--reused-names", "--quiet")
+    assert "before all its rows were sent" in target.job(
+        "daily", "--reused-names", "--quiet", code=2
+    )
     assert "warning" not in target.job("daily", "--reused-names")
 
 
 def test_a_daily_file_may_repeat_one_whose_last_row_waited(target):
-    for text in ("1\n2", "1\n3\n"):
+    for text, code in (("1\n2", 0), ("1\n3\n", 2)):
         move(append("next", text), "daily")
-        target.job("daily", "--reused-names")
+        target.job("daily", "--reused-names", code=code)
     assert target.values() == [1, 1, 3]
 
 

@@ -56,6 +56,10 @@ OPAQUE_KINDS = {
 _KINDS = _TABLES_AND_ARCHIVES | OPAQUE_KINDS
 
 
+class DamagedArchive(InvalidArgument):
+    """A compressed input is cut off, or fails its check."""
+
+
 def kind_of(chunks: Iterator[bytes], delimiter: bytes) -> tuple[str | None, Iterator[bytes]]:
     """Return the words for a known binary format, or None for any other, and the whole input."""
     head = b""
@@ -115,9 +119,9 @@ def decompressed(chunks: Iterator[bytes], codec: str) -> Iterator[bytes]:
                 f"the {codec} input needs more than 128 MiB of memory to decompress",
                 hint=f"decompress it with {codec}, and pipe the result to this command",
             ) from None
-        raise InvalidArgument(
+        raise DamagedArchive(
             f"the {codec} input is damaged ({error})",
             hint="get an intact copy, and check any records that were already sent",
         ) from None
     if not stream.eof:
-        raise InvalidArgument(f"the {codec} input is cut off", hint="get the complete file")
+        raise DamagedArchive(f"the {codec} input is cut off", hint="get the complete file")

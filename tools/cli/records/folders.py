@@ -15,12 +15,15 @@ from urllib.parse import unquote
 import msgspec
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.tools.cli.records.cell_types import typed
+from ringlog.client.tables.cell_types import typed
 
 ROTATION_SUFFIX = re.compile(r"[._-][0-9][0-9._:T-]*$")
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _TABLE_SUFFIXES = {".parquet", ".parq", ".pq", ".csv", ".tsv", ".json", ".jsonl", ".ndjson"}
 _TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
+
+CsvHeader = tuple[str, tuple[str, ...]]
+"""A separator, and the names of the columns."""
 
 
 class PathField(NamedTuple):
@@ -42,6 +45,8 @@ class InputFile(NamedTuple):
     name: str
     """What a job knows it by. It stays the same when the named folder is moved."""
     fields: Mapping[str, PathField]
+    header: CsvHeader | None = None
+    """That of its log, which applies if the file has no header row."""
 
 
 def uncompressed(path: str) -> str:

@@ -17,6 +17,7 @@ from click.core import ParameterSource
 
 from ringlog.client.errors import InvalidArgument, RinglogError, reworded
 from ringlog.tools.cli.output import bar, counted, escape_text, say
+from ringlog.tools.cli.records.archives import DamagedArchive
 from ringlog.tools.cli.records.blocks import Rows
 from ringlog.tools.cli.records.folders import InputFile, field_folders, files_in, named_file
 from ringlog.tools.cli.records.input_formats import InputFormat
@@ -94,10 +95,15 @@ class InputFiles:
         """Return a copy of the options for reading one file."""
         warn = ignore if is_silent else partial(self._warn, file.path)
         return dataclasses.replace(
-            self._options, skip=skip, warn=warn, path=file.path, path_fields=file.fields
+            self._options,
+            skip=skip,
+            warn=warn,
+            path=file.path,
+            path_fields=file.fields,
+            log_header=file.header,
         )
 
-    def check_starts(self, files: Sequence[InputFile]) -> None:
+    def check_starts(self, files: Sequence[InputFile], *, allows_damage: bool = False) -> None:
         """Raise an error if the start of one of several files is unreadable."""
         if len(files) < 2:
             return
@@ -110,6 +116,8 @@ class InputFiles:
                 with _opened(file.path) as stream:
                     next(reader.rows(stream, ignore).blocks, None)
             except RinglogError as error:
+                if allows_damage and isinstance(error, DamagedArchive):
+                    continue
                 raise reworded(error, about=file.path) from None
             if reader.csv_columns and not reader.csv_as_json:
                 layouts.setdefault(reader.csv_columns, file.path)

@@ -8,7 +8,8 @@ its stored rows need no decoding.
 import dataclasses
 import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cache
 from itertools import chain
 from typing import BinaryIO, NamedTuple
 
@@ -16,6 +17,7 @@ from ringlog.client.errors import InvalidArgument, RecordTooLarge, reworded
 from ringlog.client.jobs.positions import Position
 from ringlog.tools.cli.records.blocks import Block, Rows
 from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
+from ringlog.tools.cli.records.folders import CsvHeader
 from ringlog.tools.cli.records.input_files import InputFiles, ignore
 from ringlog.tools.cli.records.input_formats import InputFormat
 from ringlog.tools.cli.records.lines import chunks_of
@@ -99,32 +101,37 @@ class Contents:
 
     def __init__(self, inputs: InputFiles) -> None:
         self._inputs = inputs
-        self._heads: dict[Snapshot, int | None] = {}
+        self.head = cache(self._head)
 
-    def head(self, file: Snapshot) -> int | None:
+    def _head(self, file: Snapshot, header: CsvHeader | None) -> int | None:
         """Return a checksum of the first row, or None if that is unfinished or unreadable."""
-        if file not in self._heads:
-            try:
-                self._heads[file] = self._read_head(file)
-            except UNREADABLE:
-                self._heads[file] = None  # it is reported when the file is sent
-        return self._heads[file]
+        with suppress(*UNREADABLE), self._opened(file, header) as (reader, stream):
+            if not reader.is_parquet(stream):
+                block = next(reader.rows(stream, ignore).blocks, None)
+                return None if block is None or reader.has_open_end else zlib.crc32(block.rows[0])
+        return None
 
-    def _read_head(self, file: Snapshot) -> int | None:
-        with self._opened(file) as (reader, stream):
-            if reader.is_parquet(stream):
-                return None
-            block = next(reader.rows(stream, ignore).blocks, None)
-        return None if block is None or reader.has_open_end else zlib.crc32(block.rows[0])
+    def header(self, file: Snapshot, earlier: CsvHeader | None) -> CsvHeader | None:
+        """Return a file's CSV header, or else the `earlier` one of its log."""
+        with suppress(*UNREADABLE), self._opened(file, earlier) as (reader, stream):
+            if reader.form == "csv":
+                reader.rows(stream, ignore)
+                return reader.csv_header if reader.csv_columns else earlier
+        return earlier
 
     def begins_with(self, file: Snapshot, stored: Position) -> bool:
         """Return True if a file begins with the rows of a position."""
-        with self._opened(file) as (reader, stream):
+        with self._opened(file, stored.file.header if stored.file else None) as (reader, stream):
             return resume(reader, stream, stored, ignore) is not None
 
-    def as_copy(self, file: Snapshot, original: Snapshot) -> Position | None:
+    def as_copy(
+        self, file: Snapshot, original: Snapshot, header: CsvHeader | None
+    ) -> Position | None:
         """Return the position after a file's whole rows, if `original` begins with all it has."""
-        with self._opened(file) as (reader, stream), self._opened(original) as (other, theirs):
+        with (
+            self._opened(file, header) as (reader, stream),
+            self._opened(original, header) as (other, theirs),
+        ):
             blocks = reader.rows(stream, ignore).blocks
             expected = (row for block in other.rows(theirs, ignore).blocks for row in block.rows)
             position = _start(reader)
@@ -144,8 +151,10 @@ class Contents:
         return position if position.rows else None
 
     @contextmanager
-    def _opened(self, file: Snapshot) -> Iterator[tuple[InputFormat, BinaryIO]]:
-        reader = self._inputs.reader(file.file, is_silent=True)
+    def _opened(
+        self, file: Snapshot, header: CsvHeader | None
+    ) -> Iterator[tuple[InputFormat, BinaryIO]]:
+        reader = self._inputs.reader(file.file._replace(header=header), is_silent=True)
         reader.may_grow = False
         try:
             with file.open() as stream:

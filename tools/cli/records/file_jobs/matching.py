@@ -5,92 +5,66 @@ is the same file. A position stays under its first key however often the file is
 that is killed never leaves one half moved.
 """
 
-import dataclasses
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import count
 from pathlib import Path
 
 from ringlog.client.jobs.positions import Position, file_state
+from ringlog.tools.cli.records.archives import DamagedArchive
 from ringlog.tools.cli.records.file_jobs import names
 from ringlog.tools.cli.records.file_jobs.contents import UNREADABLE, Contents
 from ringlog.tools.cli.records.file_jobs.signs import Sign, Signs, has_copied_time
 from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
+from ringlog.tools.cli.records.file_jobs.tasks import Plan, Rules, Task
 from ringlog.tools.cli.records.folders import uncompressed
 
 _HOUR_NS = 3600 * 10**9
 
 
-@dataclasses.dataclass(slots=True)
-class Task:
-    """What a run does with one file."""
+def match(
+    files: list[Snapshot], positions: Mapping[str, Position], contents: Contents, rules: Rules
+) -> Plan:
+    """Return what to do with one listing of the files. Raises RinglogError or OSError."""
+    matching = _Matching(files, positions, contents, rules)
+    changed = matching.match_unchanged()
+    if changed:
+        signs = matching.match_by_signs(changed)
+        if rules.files_are != "deliveries":
+            matching.match_by_rows(changed)
+            matching.group_logs()
+            matching.find_copies(changed)
+            matching.find_edited_logs(changed, signs)
+    matching.judge_taken_names(changed)
+    matching.add_parts(changed)
+    return matching.plan
 
-    file: Snapshot
-    part: str = ""
-    """The key of its position."""
-    start: Position = dataclasses.field(default_factory=Position)
-    needs_reading: bool = True
-    is_rotated: bool = False
-    is_rewritten: bool = False
-    original: "Task | None" = None
-    """The file that this one is a copy of. `start` is then after the rows that they share."""
 
-
-class Matching:
-    """The tasks for one listing of the files, in the order of sending."""
+class _Matching:
+    """The passes of `match`. Each takes the files and positions that the earlier ones have left."""
 
     def __init__(
         self,
         files: list[Snapshot],
         positions: Mapping[str, Position],
         contents: Contents,
-        *,
-        options: int,
-        reuses_names: bool,
+        rules: Rules,
     ) -> None:
-        """`options` is a checksum of how files are read. Raises RinglogError or OSError."""
-        self.notes: list[str] = []
-        self.replaced: list[str] = []
-        """The parts whose files are gone, and whose names other files have taken."""
-        self.edited: list[Task] = []
-        """The rewritten files that have been rotated too. Their positions must follow them."""
+        self.plan = Plan()
         self._positions = positions
         self._contents = contents
-        self._options = options
-        self._reuses_names = reuses_names
+        self._rules = rules
         self._states = {part: file_state(part, one) for part, one in positions.items()}
         self._unmatched = dict(self._states)
+        self._reserved: set[str] = set()
+        """The parts that a damaged archive may continue once it is repaired."""
         self._present = {file.name for file in files}
-        by_name = {file.name: file for file in self._without_links(files)}
+        by_name = {file.name: Task(file) for file in self._without_links(files)}
+        self.plan.tasks = list(by_name.values())
         known = {*by_name, *positions, *(state.name for state in self._states.values())}
-        self._logs = names.logs_of(list(by_name), known)
-        times = {name: file.status.st_mtime_ns for name, file in by_name.items()}
-        self._tasks = {name: Task(by_name[name]) for name in names.oldest_first(times, self._logs)}
-        changed = self._match_unchanged()
-        if changed:
-            logs = {
-                name: log for name, log in self._logs.items() if self._tasks[name].needs_reading
-            }
-            signs = Signs(dict(self._unmatched), self._present, logs)
-            self._match_changed(changed, signs, rotated=set(logs.values()))
-            self._find_copies(changed)
-            self._find_edited_logs(changed, signs)
-        self._judge_taken_names(changed)
-        self._add_parts(changed)
-        for task in changed:
-            task.is_rotated = self._is_rotated(task)
-
-    def tasks(self) -> list[Task]:
-        """Return the tasks. A file goes before the one that has taken its name."""
-        moved = {}
-        for name, task in self._tasks.items():
-            if task.part in self._states and name not in self._logs:
-                moved[self._states[task.part].name] = task
-        ordered = {}
-        for name, task in self._tasks.items():
-            for one in (moved.get(name, task), task):
-                ordered[one.file.name] = one
-        return list(ordered.values())
+        self._logs = {} if rules.files_are == "deliveries" else names.logs_of(list(by_name), known)
+        times = {name: task.file.status.st_mtime_ns for name, task in by_name.items()}
+        self._tasks = {name: by_name[name] for name in names.oldest_first(times, self._logs)}
 
     def _without_links(self, files: list[Snapshot]) -> list[Snapshot]:
         """Keep one name of each file, unless its folders give the rows different fields."""
@@ -103,11 +77,13 @@ class Matching:
                 first, *others = sorted(group, key=_preferred_name)
                 for file in others:
                     if names.fields_of(file.name) in ([], names.fields_of(first.name)):
-                        self.notes.append(f"{file.file.path} is the same file as {first.file.path}")
+                        self.plan.notes.append(
+                            f"{file.file.path} is the same file as {first.file.path}"
+                        )
                         links.add(file)
         return [file for file in files if file not in links]
 
-    def _match_unchanged(self) -> list[Task]:
+    def match_unchanged(self) -> list[Task]:
         """Match the files that need not be opened, and return the others."""
         for part, state in self._states.items():
             task = self._tasks.get(state.name)
@@ -115,8 +91,11 @@ class Matching:
                 self._assign(task, part, is_whole=True)
         return [task for task in self._tasks.values() if task.needs_reading]
 
-    def _match_changed(self, changed: list[Task], signs: Signs, rotated: set[str]) -> None:
+    def match_by_signs(self, changed: list[Task]) -> Signs:
         """Match the longest positions first, since many logs begin with the same few lines."""
+        logs = {name: log for name, log in self._logs.items() if self._tasks[name].needs_reading}
+        signs = Signs(dict(self._unmatched), self._present, logs)
+        rotated = set(logs.values())
         candidates = [
             (-self._positions[part].rows, sign, _is_compressed(task), order, part)
             for order, task in enumerate(changed)
@@ -126,8 +105,20 @@ class Matching:
             task = changed[order]
             if not task.part and part in self._unmatched:
                 self._try(task, part, sign, was_rotated=task.file.name in rotated)
+        return signs
 
     def _try(self, task: Task, part: str, sign: Sign, *, was_rotated: bool) -> None:
+        """Give a position to a file if it continues it. The first case that applies decides.
+
+        Case                                   The file continues the position
+        -------------------------------------  ----------------------------------------------
+        It was only renamed                    always, and is not read
+        No row is stored                       if it has the inode
+        Deliveries                             if it has the rows, and is unmodified or unfinished
+        Reused names, finished and modified    if it has the rows, and has grown in place
+        It has the inode, name and first row   always; its rows are compared as it is sent
+        Any other                              if it has the rows
+        """
         file = task.file
         stored = self._positions[part]
         state = self._states[part]
@@ -140,39 +131,121 @@ class Matching:
         elif not stored.rows:
             if sign is Sign.INODE:
                 self._assign(task, part)
-        elif self._reuses_names and has_name and was_read_to_end and not has_time:
+        elif self._rules.files_are == "deliveries":
+            is_same = sign is Sign.INODE or state.name in {file.name, uncompressed(file.name)}
+            was_compressed = _is_compressed(task) and not has_name
+            is_unmodified = (
+                is_same and has_time and (has_size or was_compressed or not stored.is_done)
+            )
+            is_unfinished = has_name and not was_read_to_end
+            if (is_unmodified or is_unfinished) and self._begins_with(task, part):
+                self._assign(task, part, is_whole=has_size)
+                task.is_guessed = not has_time
+        elif self._rules.reuses_names and has_name and was_read_to_end and not has_time:
             is_in_place = state.inode == file.status.st_ino and state.born_ns in {0, file.born_ns}
             if is_in_place and not has_size and self._begins_with(task, part):
                 self._assign(task, part)
         elif sign is Sign.INODE and has_name and not was_rotated and self._has_head(task, part):
-            # Nothing else can be this file, so its rows are compared only once, as it is sent.
             self._assign(task, part)
         elif self._begins_with(task, part):
             self._assign(task, part, is_whole=has_size and has_name)
 
+    def match_by_rows(self, changed: list[Task]) -> None:
+        """Find rotations with any names: a file has lost its rows, and another begins with them."""
+        if self._rules.reuses_names and not self._rules.files_are:
+            return  # such files lose their rows every day
+        live = set(self._logs.values())
+        new = [task for task in changed if not task.part and task.file.name not in live]
+        new.sort(key=_is_compressed)
+        lost = self._lost_parts(changed, new) if new else []
+        for part in sorted(lost, key=lambda part: -self._positions[part].rows):
+            state = self._states[part]
+            # A log's oldest file is deleted, and never becomes one of its newer files.
+            own_log = {part.rpartition("#")[0] or part, *names.bases(state.name)}
+            for task in new:
+                name = task.file.name
+                if task.part or self._logs.get(name, name) in own_log - {state.name}:
+                    continue
+                is_other = name != state.name and names.fields_of(name) == names.fields_of(
+                    state.name
+                )
+                has_head = is_other and self._contents.head(task.file, state.header) is not None
+                if has_head and self._begins_with(task, part):
+                    self._assign(task, part)
+                    break
+
+    def _lost_parts(self, changed: list[Task], new: list[Task]) -> Iterator[str]:
+        for task in changed:
+            # `_try` trusts a first row, which is not enough if a new file has it too.
+            is_open = task.part and task.needs_reading
+            has_rival = is_open and any(self._has_head(one, task.part) for one in new)
+            if has_rival and not self._begins_with(task, task.part):
+                self._unmatched[task.part] = self._states[task.part]
+                task.part = ""
+                task.start = Position()
+        for part, state in self._unmatched.items():
+            # A file that is gone may have been a delivery, which the next one can repeat.
+            is_lost = state.name in self._present
+            if is_lost and self._positions[part].records and not state.is_replaced:
+                yield part
+
+    def group_logs(self) -> None:
+        """Sort the files into logs, and hand each CSV header on to the log's next file."""
+        origins = {}
+        for name, task in self._tasks.items():
+            task.is_rotated = task.needs_reading and self._is_rotated(task)
+            earlier = self._states[task.part].name if task.part else name
+            base = self._logs.get(name, name)
+            if earlier in self._tasks and (origin := self._logs.get(earlier, earlier)) != base:
+                origins[base] = origin
+        logs = self.plan.logs = defaultdict[str, list[Task]](list)
+        for name in sorted(self._tasks, key=lambda one: self._logs.get(one, one) not in origins):
+            base = self._logs.get(name, name)
+            logs[origins.get(base, base)].append(self._tasks[name])
+        headers = {one.name: one.header for one in self._states.values() if not one.is_replaced}
+        for base, log in logs.items():
+            others = [task for task in log if task.file.name != base]
+            is_log = self._rules.files_are == "logs" or base in origins.values()
+            is_log |= any(names.shows_rotation(task.file.name, base) for task in others)
+            if is_log and any(task.needs_reading and not task.start.rows for task in log):
+                header = headers.get(base)
+                for task in log:
+                    header = task.header or self._contents.header(task.file, header)
+                    if not task.start.rows:
+                        task.header = header
+
     def _has_head(self, task: Task, part: str) -> bool:
-        head = self._states[part].head
-        is_sent = self._positions[part].records > 0 and not self._reuses_names
-        return is_sent and head is not None and head == self._contents.head(task.file)
+        state = self._states[part]
+        if state.head is None or not self._positions[part].records or self._rules.reuses_names:
+            return False
+        return state.head == self._contents.head(task.file, state.header)
 
     def _begins_with(self, task: Task, part: str) -> bool:
-        heads = {self._states[part].head, self._contents.head(task.file)}
+        state = self._states[part]
+        heads = {state.head, self._contents.head(task.file, state.header)}
         if len(heads) > 1 and None not in heads:
             return False
         try:
             return self._contents.begins_with(task.file, self._positions[part])
-        except UNREADABLE:
+        except UNREADABLE as error:
             if self._uncompressed_twin(task) is None:
-                raise
+                if not isinstance(error, DamagedArchive):
+                    raise
+                task.damage = error
+                self._reserved.add(part)
             return False
 
     def _assign(self, task: Task, part: str, *, is_whole: bool = False) -> None:
         state = self._unmatched.pop(part)
+        status = task.file.status
         task.part = part
         # Reading a file again repeats no record if none of its rows was stored.
-        if self._has_records(part) or state.options == self._options:
+        if self._has_records(part) or state.options == self._rules.options:
             task.start = self._positions[part]
+            task.header = state.header if task.start.rows or not self._rules.replaces else None
             task.needs_reading = not is_whole
+            has_grown = task.start.is_done and not is_whole
+            task.is_guessed = has_grown or state.modified_ns != status.st_mtime_ns
 
     def _has_records(self, part: str) -> bool:
         return bool(self._positions[part].records or self._states[part].copied)
@@ -180,7 +253,7 @@ class Matching:
     def _uncompressed_twin(self, task: Task) -> Task | None:
         return self._tasks.get(uncompressed(task.file.name)) if _is_compressed(task) else None
 
-    def _find_copies(self, changed: list[Task]) -> None:
+    def find_copies(self, changed: list[Task]) -> None:
         """Find the files whose rows are sent from another file that is still there."""
         known = defaultdict[object, list[Task]](list)
         for name, task in self._tasks.items():
@@ -191,14 +264,19 @@ class Matching:
             if task.part and not (task.needs_reading and self._states[task.part].copy_of):
                 continue
             for original in self._originals(task, known):
+                is_twin = uncompressed(original.file.name) == uncompressed(task.file.name)
+                if not is_twin and self._was_refilled(original, task.file):
+                    continue
                 try:
-                    shared = self._contents.as_copy(task.file, original.file)
+                    shared = self._contents.as_copy(task.file, original.file, original.header)
                 except UNREADABLE:
                     # It is still being compressed, or else its error is reported when it is sent.
                     shared = task.start if original is self._uncompressed_twin(task) else None
                 if shared is not None:
                     task.original = original
                     task.start = shared
+                    task.header = original.header
+                    task.is_guessed = True
                     break
 
     def _originals(self, task: Task, known: Mapping[object, list[Task]]) -> Iterator[Task]:
@@ -208,40 +286,39 @@ class Matching:
             yield twin
         yield from known.get(uncompressed(file.name), ())
         log = self._tasks.get(self._logs.get(file.name, ""))
-        if log and Path(log.file.name).name in file.name:
-            # A rotated log is older than the file that has its name now, and a copy is not.
-            is_younger = log.file.born_ns <= min(modified_ns, file.born_ns)
-            if is_younger and not self._was_refilled(log.file, file):
-                yield log
+        # A rotated log is older than the file that has its name now, and a copy is not.
+        is_younger = log and log.file.born_ns <= min(modified_ns, file.born_ns)
+        if log and is_younger and Path(log.file.name).name in file.name:
+            yield log
         if has_copied_time(file):
             for other in known.get(modified_ns, ()):
                 if names.fields_of(file.name) == names.fields_of(other.file.name):
                     yield other
 
-    def _was_refilled(self, log: Snapshot, copy: Snapshot) -> bool:
+    def _was_refilled(self, log: Task, copy: Snapshot) -> bool:
         """Return True if a log was written to after it was copied, and yet has no more rows.
 
         It was truncated then, and any equal rows are new ones.
         """
-        if log.status.st_mtime_ns <= copy.status.st_ctime_ns:
+        if log.file.status.st_mtime_ns <= copy.status.st_ctime_ns:
             return False
         try:
-            shared = self._contents.as_copy(log, copy)
+            shared = self._contents.as_copy(log.file, copy, log.header)
             return shared is not None and shared.rows > 0
         except UNREADABLE:
             return False  # it is reported when the file is sent
 
-    def _find_edited_logs(self, changed: list[Task], signs: Signs) -> None:
+    def find_edited_logs(self, changed: list[Task], signs: Signs) -> None:
         """Find the rotated logs that have the first row of a position, but not all its rows.
 
         They would pass for new ones. A first row that other files have too proves nothing.
         """
-        new = [task for task in changed if not (task.part or task.original)]
+        new = [task for task in changed if not (task.part or task.original or task.damage)]
         stored_heads = Counter(state.head for state in self._states.values())
-        new_heads = Counter(self._contents.head(task.file) for task in new)
+        new_heads = Counter(self._contents.head(task.file, task.header) for task in new)
         for task in new:
             name = task.file.name
-            head = self._contents.head(task.file)
+            head = self._contents.head(task.file, task.header)
             if name not in self._logs or stored_heads[head] != 1 or new_heads[head] != 1:
                 continue
             for part, sign in signs.of(task.file).items():
@@ -253,7 +330,7 @@ class Matching:
                 if not is_reused and self._has_head(task, part):
                     self._assign(task, part)
                     task.is_rewritten = True
-                    self.edited.append(task)
+                    self.plan.edited.append(task)
 
     def _arrivals(self, changed: list[Task]) -> defaultdict[str, set[str]]:
         """Return the names of the new and renamed files of each log."""
@@ -264,24 +341,25 @@ class Matching:
                 arrivals[self._logs.get(name, name)].add(name)
         return arrivals
 
-    def _judge_taken_names(self, changed: list[Task]) -> None:
+    def judge_taken_names(self, changed: list[Task]) -> None:
         """Decide on each position that no file continues, although a file has its name."""
         arrivals = self._arrivals(changed)
         for part, state in list(self._unmatched.items()):
-            if state.is_replaced or (holder := self._tasks.get(state.name)) is None:
+            holder = self._tasks.get(state.name)
+            if state.is_replaced or holder is None or part in self._reserved:
                 continue
             base = self._logs.get(state.name, state.name)
             arrived = arrivals[base]
-            if state.options == self._options:
+            if state.options == self._rules.options:
                 arrived = {name for name in arrived if names.shows_rotation(name, base)}
                 arrived.add(state.name)
             if holder.part or holder.original:
-                self.replaced.append(part)
+                self.plan.replaced.append(part)
             elif not self._has_records(part):
                 holder.part = part
             elif self._is_new(holder, part, was_rotated=len(arrived) > 1):
-                self.replaced.append(part)
-                self.notes.append(f"{holder.file.file.path} is new; the earlier file is gone")
+                self.plan.replaced.append(part)
+                self.plan.notes.append(f"{holder.file.file.path} is new; the earlier file is gone")
             else:
                 # Any new file of this log may hold the stored rows, in a form that does not match.
                 for task in (self._tasks[name] for name in arrived):
@@ -289,7 +367,8 @@ class Matching:
                         task.part = part
                         task.is_rewritten = True
 
-    def _add_parts(self, changed: list[Task]) -> None:
+    def add_parts(self, changed: list[Task]) -> None:
+        """Give each new file a key of its own."""
         taken = set(self._positions)
         for task in changed:
             if not task.part:
@@ -301,8 +380,8 @@ class Matching:
     def _is_new(self, task: Task, part: str, *, was_rotated: bool) -> bool:
         """Decide on a file that has the name of a position, but not its rows."""
         state = self._states[part]
-        has_other_options = state.options not in (None, self._options)
-        if self._reuses_names:
+        has_other_options = state.options not in (None, self._rules.options)
+        if self._rules.replaces:
             return not (has_other_options and state.modified_ns == task.file.status.st_mtime_ns)
         if has_other_options or (task.file.name not in self._logs and self._has_head(task, part)):
             return False

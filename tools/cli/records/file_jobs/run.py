@@ -9,16 +9,18 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from ringlog.client.errors import InvalidArgument, RinglogError, reworded
+from ringlog.client.errors import InvalidArgument, RinglogError, reworded, some_of
 from ringlog.client.jobs.positions import FileState, file_state
 from ringlog.client.jobs.writer import STEP_BYTES, JobWriter, Step
 from ringlog.tools.cli.output import counted, say
+from ringlog.tools.cli.records.archives import DamagedArchive
 from ringlog.tools.cli.records.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
 from ringlog.tools.cli.records.blocks import Block, with_headers
 from ringlog.tools.cli.records.file_jobs.contents import UNREADABLE, Contents, Resumed, resume
 from ringlog.tools.cli.records.file_jobs.field_types import earlier_types, type_warnings
-from ringlog.tools.cli.records.file_jobs.matching import Matching, Task
+from ringlog.tools.cli.records.file_jobs.matching import match
 from ringlog.tools.cli.records.file_jobs.snapshots import FileChanged, snapshot_of
+from ringlog.tools.cli.records.file_jobs.tasks import Rules, Task, paths_of
 from ringlog.tools.cli.records.folders import InputFile
 from ringlog.tools.cli.records.input_files import InputFiles
 from ringlog.tools.cli.records.tombstones import warn_about_tombstones
@@ -38,13 +40,12 @@ class FileJob:
     bad_rows: JobBadRows | None
     headers: tuple[tuple[str, bytes], ...]
     partition: int | None
-    options: int
-    """A checksum of how files are read."""
-    reuses_names: bool
+    rules: Rules
     report: Callable[[str], object]
     waiting: int = 0
     """The number of last rows that were held back."""
     _has_sent_tombstone: bool = False
+    _lost: list[str] = dataclasses.field(default_factory=list)
 
     def run(self, on_read: Callable[[int], object]) -> None:
         """Send and commit everything that is new. Raises RinglogError or OSError."""
@@ -59,34 +60,22 @@ class FileJob:
         self.waiting = 0
         files = self.inputs.find_files(earlier_types(self.writer.positions))
         contents = Contents(self.inputs)
-        matching = Matching(
-            list(map(snapshot_of, files)),
-            dict(self.writer.positions),
-            contents,
-            options=self.options,
-            reuses_names=self.reuses_names,
-        )
-        tasks = matching.tasks()
-        copies = [task for task in tasks if task.original and not task.is_rewritten]
-        others = [task for task in tasks if not (task.original or task.is_rewritten)]
-        pending = [task.file.file for task in others if task.needs_reading]
-        self.inputs.check_starts(pending)
+        snapshots = list(map(snapshot_of, files))
+        plan = match(snapshots, dict(self.writer.positions), contents, self.rules)
+        copies = [task for task in plan.tasks if task.original and not task.is_rewritten]
+        others = plan.to_send(self.rules, self._report_guess)
+        pending = [one.file.file._replace(header=one.header) for one in others if one.needs_reading]
+        self.inputs.check_starts(pending, allows_damage=True)
         for warning in type_warnings(pending):
             say(f"warning: {warning}")
-        for note in matching.notes:
+        for note in plan.notes:
             self.report(note)
+        self._warn_of_skips([one for one in others + copies if one.is_guessed and one.start.rows])
         try:
             # These go first. After a kill, the rotation that explains them would no longer show.
-            for part in matching.replaced:
-                stored = self.writer.positions[part]
-                state = replace(file_state(part, stored), is_replaced=True)
-                if stored.records and not stored.is_done:
-                    say(
-                        f"warning: {state.name} was replaced before all its rows were sent; if "
-                        "the files end without a line ending, add --complete-files"
-                    )
-                self.writer.add(Step(part, replace(stored, file=state)))
-            for task in matching.edited:
+            for part in plan.replaced:
+                self._mark_replaced(part)
+            for task in plan.edited:
                 position = replace(task.start, stamp="", file=self._state(task))
                 self.writer.add(Step(task.part, position))
             for task in others:
@@ -100,7 +89,34 @@ class FileJob:
             self._add_copy(task)
             on_read(task.file.status.st_size)
         self.writer.commit()
-        self._refuse_rewritten([task for task in tasks if task.is_rewritten])
+        self._raise_problems(plan.tasks)
+
+    def _report_guess(self, text: str) -> None:
+        if self.rules.files_are:
+            self.report(text)
+        else:
+            say(f"warning: {text}; to choose, add --files-are logs or --files-are deliveries")
+
+    def _warn_of_skips(self, tasks: list[Task]) -> None:
+        rows = counted(sum(task.start.rows for task in tasks), "row")
+        text = f"skipping {rows} at the start of {paths_of(tasks)} as already sent"
+        if tasks and self.rules.files_are == "deliveries":
+            say(f"warning: {text}: an unfinished delivery has changed, and counts as corrected")
+        elif tasks and not self.rules.files_are:
+            self._report_guess(f"{text}, which is wrong for a new delivery")
+
+    def _mark_replaced(self, part: str) -> None:
+        positions = self.writer.positions
+        stored = positions[part]
+        state = replace(file_state(part, stored), is_replaced=True)
+        has_rest = state.is_waiting or (stored.records and not stored.is_done)
+        if has_rest and not any(
+            one.file and one.file.copy_of == part for one in positions.values()
+        ):
+            # No later run reports this, and this one may not reach its end.
+            say(f"{state.name} was replaced before all its rows were sent")
+            self._lost.append(f"{state.name} after row {stored.rows}")
+        self.writer.add(Step(part, replace(stored, file=state)))
 
     def _state(self, task: Task) -> FileState:
         file = task.file
@@ -110,6 +126,7 @@ class FileJob:
             inode=file.status.st_ino,
             born_ns=file.born_ns,
             modified_ns=file.status.st_mtime_ns,
+            header=task.header,
             is_replaced=False,
         )
 
@@ -118,11 +135,14 @@ class FileJob:
         assert original is not None
         while original.original is not None:
             original = original.original
-        if original.is_rewritten:
+        if original.is_rewritten or original.damage:
             return
         self.report(f"{task.file.file.path} is a copy of {original.file.file.path}")
         state = replace(
-            self._state(task), copy_of=original.part, copied=task.start.rows, options=self.options
+            self._state(task),
+            copy_of=original.part,
+            copied=task.start.rows,
+            options=self.rules.options,
         )
         # If the original is deleted while its last row waits, that row is sent from the copy.
         is_done = self.writer.positions[original.part].is_done
@@ -143,24 +163,33 @@ class FileJob:
             if task.start.stamp != file.stamp or earlier != file.name:
                 yield Step(task.part, replace(task.start, stamp=file.stamp, file=self._state(task)))
             return
-        reader = self.inputs.reader(file.file)
+        reader = self.inputs.reader(file.file._replace(header=task.header))
         reader.may_grow &= not task.is_rotated
         reader.is_idle = time.time() - file.status.st_mtime >= IDLE_S
         state = replace(
             self._state(task),
-            options=self.options,
+            options=self.rules.options,
             types={name: field.kind for name, field in file.file.fields.items()},
             is_waiting=False,
         )
         with file.open() as stream:
             try:
                 if resumed := resume(reader, stream, task.start, on_read):
-                    state = replace(state, head=contents.head(file))
+                    if reader.lacks_header and not task.start.rows:
+                        self._report_guess(
+                            f"{file.file.path} has no header row, and gets its log's"
+                        )
+                    head = contents.head(file, task.header)
+                    state = replace(state, head=head, header=reader.csv_header or task.header)
                     yield from self._rest(task, resumed, state)
-                elif contents.head(file) != Contents(self.inputs).head(file):
+                elif contents.head(file, task.header) != Contents(self.inputs).head(
+                    file, task.header
+                ):
                     raise FileChanged(file.file.path)  # it was truncated after it was matched
                 else:
                     task.is_rewritten = True
+            except DamagedArchive as error:
+                task.damage = reworded(error, about=file.file.path)
             except UNREADABLE as error:
                 raise reworded(error, about=file.file.path) from None
 
@@ -225,8 +254,15 @@ class FileJob:
             raise reworded(error, about=f"{row.path}:{row.number}", hint=hint)
         self.bad_rows.add_once(row, error, part, first + index)
 
-    def _refuse_rewritten(self, tasks: list[Task]) -> None:
-        errors = list(map(self._rewritten, tasks))
+    def _raise_problems(self, tasks: list[Task]) -> None:
+        errors = [task.damage for task in tasks if task.damage]
+        if self._lost:
+            hint = (
+                "send those rows from a copy; if the files end without a line ending, add "
+                "--files-are deliveries or --complete-files"
+            )
+            errors.append(InvalidArgument(f"the rest of {some_of(self._lost)} is lost", hint=hint))
+        errors += [self._rewritten(task) for task in tasks if task.is_rewritten]
         for error in errors[:-1]:
             say(error.cause)
         if errors:
@@ -239,8 +275,8 @@ class FileJob:
             f"{task.file.file.path}: the file was rewritten, or is read with other options: job "
             f"{self.writer.name!r} has sent {counted(stored.rows, 'row')} of another {name!r}",
             hint="if it was rotated, name the rotated files too; if each new file has this name, "
-            "add --reused-names; to send all of this one, even rows that are stored, run: "
-            f"{self.writer.delete_command(part=name)}",
+            "add --files-are deliveries, or --reused-names for a log; to send all of this one, "
+            f"even rows that are stored, run: {self.writer.delete_command(part=name)}",
         )
 
 

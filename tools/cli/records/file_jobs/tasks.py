@@ -1,0 +1,99 @@
+"""What a run does with each file, and in which order. This module does no I/O."""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from itertools import pairwise
+from typing import NamedTuple
+
+from ringlog.client.errors import RinglogError, some_of
+from ringlog.client.jobs.positions import Position
+from ringlog.tools.cli.records.file_jobs import names
+from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
+from ringlog.tools.cli.records.folders import CsvHeader
+
+_SAME_TIME_S = 1
+"""Files that are copied together get their times in any order."""
+
+
+class Rules(NamedTuple):
+    """What the command says about its files."""
+
+    files_are: str | None
+    reuses_names: bool
+    options: int
+    """A checksum of how files are read."""
+
+    @property
+    def replaces(self) -> bool:
+        """Whether an unrelated file may take the name of an earlier one."""
+        return self.reuses_names or self.files_are == "deliveries"
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Task:
+    """What a run does with one file."""
+
+    file: Snapshot
+    part: str = ""
+    """The key of its position."""
+    start: Position = dataclasses.field(default_factory=Position)
+    header: CsvHeader | None = None
+    needs_reading: bool = True
+    is_rotated: bool = False
+    is_rewritten: bool = False
+    is_guessed: bool = False
+    """Whether it could also be a new delivery that repeats the rows before `start`."""
+    damage: RinglogError | None = None
+    original: "Task | None" = None
+    """The file that this one is a copy of. `start` is then after the rows that they share."""
+
+
+@dataclasses.dataclass(slots=True)
+class Plan:
+    """The tasks for one listing of the files, in the order of the command."""
+
+    tasks: list[Task] = dataclasses.field(default_factory=list)
+    logs: Mapping[str, list[Task]] = dataclasses.field(default_factory=dict)
+    """The files of each log, the oldest first."""
+    notes: list[str] = dataclasses.field(default_factory=list)
+    replaced: list[str] = dataclasses.field(default_factory=list)
+    """The parts whose files are gone, and whose names other files have taken."""
+    edited: list[Task] = dataclasses.field(default_factory=list)
+    """The rewritten files that have been rotated too. Their positions must follow them."""
+
+    def to_send(self, rules: Rules, on_guess: Callable[[str], object]) -> list[Task]:
+        """Return the tasks in the order of sending. A log's files only swap their places."""
+        tasks = [one for one in self.tasks if not (one.original or one.is_rewritten or one.damage)]
+        places = {task: place for place, task in enumerate(tasks) if task.needs_reading}
+        for base, log in self.logs.items():
+            by_age = [task for task in log if task in places and task.file.status.st_size]
+            if rules.files_are == "logs":
+                by_age.sort(key=lambda task: task.file.name == base)
+            given = sorted(by_age, key=places.__getitem__)
+            if given == by_age:
+                continue
+            is_listed = names.is_listing([task.file.name for task in given])
+            if rules.files_are == "logs" or (is_listed and _is_rotation(by_age, base)):
+                on_guess(f"{paths_of(by_age)} are sent in this order, as the files of one log")
+                for old, new in zip(given, by_age, strict=True):
+                    tasks[places[old]] = new
+            else:
+                on_guess(f"{paths_of(given)} are sent as given, but may be the files of one log")
+        # Renames are stored first, so that a kill leaves no two positions with the same name.
+        return sorted(tasks, key=lambda task: task.needs_reading)
+
+
+def _is_rotation(by_age: list[Task], base: str) -> bool:
+    """Return True if names and times agree on the order of the files that no run has begun."""
+    files = [task.file for task in by_age if not (task.is_rotated and task.start.rows)]
+    rotated = [file.name for file in files if file.name != base]
+    return (
+        all(file.name != base for file in files[:-1])
+        and (names.is_listing(rotated) or names.is_listing(rotated[::-1]))
+        and all(a.status.st_mtime < b.status.st_mtime + _SAME_TIME_S for a, b in pairwise(files))
+    )
+
+
+def paths_of(tasks: list[Task]) -> str:
+    """Name the first few files."""
+    return some_of([task.file.file.path for task in tasks])
