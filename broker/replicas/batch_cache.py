@@ -1,7 +1,11 @@
 """Keeps partly delivered batches, so that each is not read and decompressed for every lease.
 
-Native fetches of ranges and Kafka's share consumers use one cache. A batch leaves it when all of
-its offsets have been sent, when it has been idle for a while, or to make room.
+Native fetches of ranges and Kafka's share consumers use one cache. A batch leaves it when it has
+been idle for a while, or to make room.
+
+A batch is *spent* once as many offsets have been sent as it has. Returned leases, retries and other
+groups count too, so some of its records may still be wanted. Spent batches therefore stay, but only
+a few, and they are the first to make room.
 """
 
 from dataclasses import dataclass
@@ -15,6 +19,7 @@ CACHE_BYTES = 64 << 20
 CACHE_BATCHES = 1_024
 BATCHES_PER_SOURCE = 32
 """Bounds a search. Each group of a partition works on one or two batches at a time."""
+SPENT_BATCHES = 16
 IDLE_MS = 60_000
 SWEEP_MS = 5_000
 
@@ -43,7 +48,7 @@ class _Entry:
     source: Source
     batch: IndexedBatch
     unsent: int
-    """The number of offsets left to send. Repeats count too, which costs only another read."""
+    """The number of offsets left to send. The batch is spent at 0 or below."""
     used_ms: int = 0
 
 
@@ -53,8 +58,9 @@ class BatchCache:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
         self._by_source: dict[Source, dict[int, _Entry]] = {}
-        """Entries by base offset. Here and in `_by_use`, the least recently used comes first."""
+        """Entries by base offset. Here and below, the least recently used comes first."""
         self._by_use: dict[_Entry, None] = {}
+        self._spent: dict[_Entry, None] = {}
         self._is_sweep_due = False
         self.size_bytes = 0
 
@@ -76,17 +82,21 @@ class BatchCache:
         else:
             self._remove(entry)
         entry.unsent -= offsets
-        if entry.unsent <= 0 or batch.memory_bytes > CACHE_BYTES:
+        if batch.memory_bytes > CACHE_BYTES:
             return
         entry.used_ms = self._runtime.monotonic_ms()
         siblings = self._by_source.setdefault(source, {})
         siblings[header.base_offset] = entry
         self._by_use[entry] = None
         self.size_bytes += entry.batch.memory_bytes
+        if entry.unsent <= 0:
+            self._spent[entry] = None
+        if len(self._spent) > SPENT_BATCHES:
+            self._remove(next(iter(self._spent)))
         if len(siblings) > BATCHES_PER_SOURCE:
-            self._remove(next(iter(siblings.values())))
+            self._remove(min(siblings.values(), key=lambda one: one.unsent > 0))
         while self.size_bytes > CACHE_BYTES or len(self._by_use) > CACHE_BATCHES:
-            self._remove(next(iter(self._by_use)))
+            self._remove(next(iter(self._spent or self._by_use)))
         self._sweep_later()
 
     def _remove(self, entry: _Entry) -> None:
@@ -95,6 +105,7 @@ class BatchCache:
         if not siblings:
             del self._by_source[entry.source]
         del self._by_use[entry]
+        self._spent.pop(entry, None)
         self.size_bytes -= entry.batch.memory_bytes
 
     def _sweep_later(self) -> None:

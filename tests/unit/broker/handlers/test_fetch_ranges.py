@@ -78,7 +78,27 @@ def test_batch_is_read_and_decompressed_once_for_all_its_jobs(compression, read_
         bench.advance(3_000)
     assert len(read_sizes) == 1
     assert cutting.decompress.call_count == bool(compression)
-    assert bench.core.fetch.batches.size_bytes == 0
+
+
+def test_returned_leases_and_retries_cause_no_second_read(read_sizes):
+    bench = log_of(100)
+    for start in (0, 25, 25, 50, 75, 0):
+        assert fetch(bench, (start, start + 25)) == {start: list(range(start, start + 25))}
+    assert len(read_sizes) == 1
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"), [("CACHE_BYTES", 100_000), ("BATCHES_PER_SOURCE", 4), ("SPENT_BATCHES", 3)]
+)
+def test_spent_batches_do_not_displace_that_of_a_slow_group(limit, value, read_sizes, monkeypatch):
+    monkeypatch.setattr(batch_cache, limit, value)
+    bench = log_of(*[100] * 10)
+    fetch(bench, (0, 1))
+    for start in range(100, 1_000, 50):
+        fetch(bench, (start, start + 50))
+    fetch(bench, (1, 2))
+    assert len(read_sizes) == 10
+    assert bench.core.fetch.batches.size_bytes <= 100_000
 
 
 def test_small_lease_across_two_batches_does_not_read_the_first_again(read_sizes):
