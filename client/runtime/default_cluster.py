@@ -9,15 +9,9 @@ import weakref
 from collections.abc import Mapping
 from typing import Any
 
+from ringlog.client.network.default_address import DefaultAddress
 from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, DEFAULT_BOOTSTRAP
 from ringlog.client.runtime.credentials import CREDENTIALS_VARIABLE
-
-
-class DefaultAddress(str):
-    """An address that ringlog took from the environment, and that the application did not name."""
-
-    __slots__ = ()
-
 
 clients: "weakref.WeakValueDictionary[int, Any]" = weakref.WeakValueDictionary()
 """By `id`, because an application's subclass may not be hashable."""
