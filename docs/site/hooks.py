@@ -16,7 +16,7 @@ CLIENTS = ("BatchProducer", "Consumer", "Admin")
 API = ("pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
 API += ("testing.plugin",)
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MULTILINE | re.DOTALL)
-API_POINTER = re.compile(r"(`ringlog\.[\w.]+`) on \[the site\]\(.*?\)")
+API_POINTER = re.compile(r"(`ringlog\.[\w.]+`) on the site that `tools/docs` serves")
 RESULT_ROW = re.compile(r"^\| `([\w.]+)` \| (`.*`) \|$", re.MULTILINE)
 RESULTS_HEADING = "\n## Result types\n"
 MOVED = {"ringlog.client.fetcher": "ringlog.client.fetch.fetcher"}  # public path -> source

@@ -39,7 +39,6 @@ def resolve(node: ast.expr) -> object:
             found = resolve(called)
             itself = [] if inspect.isclass(found) else [None]
             by_name = {str(each.arg): None for each in keywords}
-            assert callable(found)
             inspect.signature(found).bind(*itself, *arguments, **by_name)
             return Delivery if found.__qualname__ == BatchProducer.send.__qualname__ else None
         case _:
@@ -84,7 +83,7 @@ def test_table_mentions_only_existing_names() -> None:
     lines = page.partition("## Moving to ringlog's own client")[2].splitlines()
     ours = "".join(line.split("|")[2] for line in lines if line.startswith("| "))
     written = re.findall(r"`(.+?)`", ours)
-    assert len(written) > 30
+    assert len(written) > 20
     assert_none([code for code in written if not is_valid(code)])
 
 

@@ -166,13 +166,15 @@ with Consumer("orders", auto_offset_reset="earliest") as consumer:
         for record in consumer.poll(timeout=1.0):
             print(record.offset)
         offsets = {p: consumer.position("orders", p) for _, p in consumer.assignment}
-        offsets_file.write_text(json.dumps(offsets))
+        new_file = offsets_file.with_suffix(".new")
+        new_file.write_text(json.dumps(offsets))
+        new_file.replace(offsets_file)  # a crash cannot leave it half written
 ```
 """
 
 _RESULTS_HEAD = """## Result types
 
-Their fields and methods are described on [the site](../README.md), and in their source.
+Their fields and methods are in their source, and on the site that `tools/docs` serves.
 """
 
 _RESULTS: dict[str, tuple[type, ...]] = {
@@ -296,7 +298,7 @@ def client_pages() -> dict[str, str]:
             *_settings(consumer_config.ConsumerConfig, consumer.Consumer),
             *_group_settings(),
         ),
-        "admin.md": _client_page(admin.Admin),
+        "admin.md": _client_page(admin.Admin, "## Methods", "", *_methods(admin.Admin), ""),
     }
 
 
@@ -318,14 +320,22 @@ def _client_page(cls: type, *introduction: str) -> str:
 # -- classes --------------------------------------------------------------------------------
 
 
-def _summary(cls: type) -> str:
+def _methods(cls: type) -> list[str]:
+    return [
+        f"- `{name}`: {_summary(method)}"
+        for name, method in vars(cls).items()
+        if inspect.isfunction(method) and not name.startswith("_")
+    ]
+
+
+def _summary(cls: object) -> str:
     return " ".join((inspect.getdoc(cls) or "").split("\n\n")[0].split())
 
 
 def _api_pointer(cls: type) -> str:
     return (
         f"For its methods and arguments, see `ringlog.client.{cls.__name__}` on "
-        f"[the site](../README.md), or call `help({cls.__name__})`."
+        f"the site that `tools/docs` serves, or call `help({cls.__name__})`."
     )
 
 

@@ -37,7 +37,7 @@ RESULT_MODULES = {
 
 @pytest.mark.parametrize("name", CLIENTS)
 def test_page_points_to_the_methods_on_the_site(name: str) -> None:
-    assert f"`ringlog.client.{name}` on [the site]" in PAGE
+    assert f"`ringlog.client.{name}` on the site" in PAGE
 
 
 @pytest.mark.parametrize(
