@@ -54,14 +54,13 @@ MUTANTS = {
         "copying/history_search.py",
         "share.last_ms >= time_ms",
         "share.first_ms >= time_ms",
-        seed=6,
     ): "TS6",
     Mutant(
         "a round ignores a catalogue that was not published",
         "broker/backup/history.py",
         "number = self._catalogues.newest_number(known)",
         "number = known",
-        seed=215,
+        seed=4,
     ): "TS7",
     Mutant(
         "the newest catalogue wins, whoever wrote it",

@@ -32,14 +32,13 @@ MUTANTS = {
         COORDINATOR,
         "replace(self._bumped(self._stored.ids[name]), state=ABORTING)",
         "replace(self._stored.ids[name], state=ABORTING)",
-        seed=6,
+        seed=1,
     ): "TX1",
     Mutant(
         "a new coordinator does not resend markers",
         COORDINATOR,
         "if self._stored.ids[name].state in _ENDING:",
         "if False:",
-        seed=1,
     ): "TX2",
     Mutant(
         "readers pass an open transaction",
