@@ -57,7 +57,7 @@ _SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED, HORIZON})
 CONFIRM_TIMEOUT_MS = 2_000
 """Timeout of a leadership confirmation.
 
-It equals the longest election timeout, after which a leader without a majority steps down.
+Unless a broker is overloaded, a leader without a majority has stepped down by then.
 """
 
 

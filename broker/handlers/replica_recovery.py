@@ -290,7 +290,10 @@ class RefetchHandler:
 
 
 LEADER_WAIT_MS = 4_000
-"""Twice the longest election timeout. A live majority would have elected a leader by then."""
+"""Twice the longest election timeout. A live majority would have elected a leader by then.
+
+Overload makes the timeout longer only for a replica that knows a leader, which refuses a recovery.
+"""
 
 FLUSH_TIMEOUT_MS = 5_000
 """Timeout for flushing a recovery.

@@ -54,6 +54,17 @@ def test_an_overloaded_leader_is_still_replaced(fault):
         cluster.until(cluster.leaders, RaftSettings().grace_max_ms + 2_500)
 
 
+def test_an_overloaded_leader_without_links_steps_down_as_soon_as_any_other():
+    """Until then, it acknowledges records with acks=1 that the next leader will not have."""
+    cluster = Replicated()
+    for duration_ms in (700, 2_500):
+        slow_iteration(cluster, [1], duration_ms)
+    cluster.produce(b"before")
+    for other in (2, 3):
+        cluster.cut_link(1, other)
+    cluster.until(lambda: 1 not in cluster.leaders(), RaftSettings().election_max_ms + 600)
+
+
 @pytest.mark.parametrize(("kind", "slow"), [("replica_lagging", [3]), ("commits_stalled", [2, 3])])
 def test_delays_on_an_overloaded_broker_are_not_blamed_on_disks(kind, slow):
     cluster = Replicated()

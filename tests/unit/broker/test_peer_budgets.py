@@ -128,3 +128,35 @@ def test_more_peers_do_not_raise_the_total():
     budget = budgets.of("peer")
     budgets.divide_among(16)
     assert 16 * sum(share.limit_bytes for share in budget.shares) == ALL_PEERS_BYTES
+
+
+def test_a_link_that_keeps_breaking_leaks_no_budget():
+    cluster = Wide()
+    cluster.return_to_backlog()
+    for _ in range(3):
+        assert cluster.budgets.used_bytes
+        cluster.cut_link(1, 3)
+        cluster.settle()
+        assert cluster.budgets.used_bytes == 0
+        cluster.restore_link(1, 3)
+        cluster.advance(500)
+    cluster.catch_up()
+
+
+def test_appends_that_are_dropped_unnoticed_leak_no_budget():
+    cluster = Wide()
+    links = cluster.bench(1).core.raft_links
+    links.on_bulk_down(3)  # the leaders are told only about the control link
+    cluster.fill()
+    assert cluster.budgets.used_bytes
+    links.on_bulk_up(3)
+    cluster.catch_up()
+
+
+def test_a_follower_that_is_removed_gives_its_budget_back():
+    cluster = Wide()
+    cluster.return_to_backlog()
+    assert cluster.budgets.used_bytes
+    for replica in cluster.replicas(1):
+        replica.group.change(lambda members: members.without(cluster.directory_id(3)))
+    assert not any(one.used_bytes for one in cluster.budgets.of(cluster.directory_id(3)).shares)

@@ -1,11 +1,14 @@
 """Tests for grouping batches into produce requests."""
 
+import pytest
+
 from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.requests import Response
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.effects import Produce
 from ringlog.client.producer.requests import REQUEST_BATCHES, BrokerChannel
-from ringlog.client.protocol.messages import MetadataResponse, TopicMetadata
+from ringlog.client.protocol.messages import MetadataResponse, ProduceResponse, TopicMetadata
 
 KIB = 1 << 10
 
@@ -55,3 +58,15 @@ def test_request_times_out_by_its_earliest_batch_deadline() -> None:
     assert one.timeout_ms == one.body.timeout_ms == 300
     (late,) = requests_of(batch_of(1, deadline_ms=50))
     assert late.timeout_ms == 1
+
+
+@pytest.mark.parametrize("is_overloaded", [False, True])
+def test_an_overloaded_broker_gets_one_small_request_at_a_time(is_overloaded) -> None:
+    channel = BrokerChannel(3, ProducerConfig(), MetadataCache(), 1_000)
+    channel.add(batch_of(100))
+    (first,) = channel.requests(0, None)
+    channel.on_completed(first, Response(ProduceResponse([], is_overloaded=is_overloaded)), 1)
+    assert channel.has_capacity
+    channel.add(batch_of(100))
+    channel.requests(1, None)
+    assert channel.has_capacity is not is_overloaded
