@@ -13,8 +13,9 @@ Progress is stored as the acks of a dedicated consumer group. Each batch goes th
 - The producer id of a batch is a hash of its dead letters' offsets, so the broker deduplicates a
   resent batch as it does for an idempotent producer (KIP-98). For this to work across runs, batches
   end at reproducible offsets: multiples of `BLOCK`, and the offset that a killed run had reported.
-  Between those, a batch depends only on the chosen dead letters that are not acked yet. So a run
-  also repeats the last batch of an earlier release, whose blocks were smaller.
+  Between those, a batch depends only on the chosen dead letters that are not acked yet.
+- Releases before 0.8.0 had smaller blocks, and a coordinator that restarts forgets the reported
+  offset. A run that continues their progress therefore makes its first block of copies as they did.
 - An interrupted run finishes its current batches first. A batch with an unknown outcome is recorded
   neither as acked nor as unsent.
 - The original key, value and headers are preserved byte for byte. The redrive's own headers are

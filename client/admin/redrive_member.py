@@ -56,6 +56,8 @@ HEARTBEAT_INTERVAL_MS = 5_000
 JOIN_WAIT_MS = 200
 MAX_WAIT_MS = 5_000
 CLIENT_ID = "ringlog-redrive"
+LARGE_BLOCKS = "-large"
+"""Ends a generation in which no release before 0.8.0 has left a batch in doubt."""
 
 
 class PartitionCheckpoint(msgspec.Struct, frozen=True):
@@ -83,6 +85,7 @@ class RedriveMember:
         self._purpose = f"{verb} {dlq.name}"
         self._group_id = dlq.redrive_group
         self._member_id = member_id
+        self._new_generation = member_id + LARGE_BLOCKS
         self._timeout_ms = timeout_ms
         self._clock = clock
         self._epoch = JOINING
@@ -180,6 +183,19 @@ class RedriveMember:
             raise error_from(result.error)
         return result.is_full
 
+    def has_old_generation(self, number: int) -> bool:
+        """Return True if a release before 0.8.0 began a partition's generation."""
+        return not self.generations[number].endswith(LARGE_BLOCKS)
+
+    def renew_generation(self, number: int) -> Steps[None]:
+        """Replace the generation of a partition that has no batch in doubt. Its acks stay."""
+        dlq = self._dlq
+        row = CommitPartition(
+            dlq.name, dlq.topic_uuid, number, 0, metadata=self._new_generation, only_forward=True
+        )
+        yield from self._commit([row], only_first=False)
+        self.generations[number] = self._new_generation
+
     def wait(self, until_ms: int) -> Steps[None]:
         """Wait until `until_ms` (monotonic) in long-polling heartbeats.
 
@@ -214,7 +230,7 @@ class RedriveMember:
     def _load_generations(self) -> Steps[None]:
         """Load `generations` from the metadata of the committed offsets.
 
-        Where an offset has no metadata yet, commit this member's id as its metadata.
+        Where an offset has no metadata yet, commit a new generation as its metadata.
         """
         response = yield from self._ask(FetchCommittedRequest(self._group_id, [self._dlq.name]))
         found = [
@@ -222,10 +238,10 @@ class RedriveMember:
             for row in response.expect(FetchCommittedResponse).partitions
             if row.topic_uuid == self._dlq.topic_uuid
         ]
-        self.generations = {row.partition: row.metadata or self._member_id for row in found}
+        self.generations = {row.partition: row.metadata or self._new_generation for row in found}
         rows = [
             CommitPartition(
-                row.topic, row.topic_uuid, row.partition, row.offset, metadata=self._member_id
+                row.topic, row.topic_uuid, row.partition, row.offset, metadata=self._new_generation
             )
             for row in found
             if not row.metadata and row.partition in self._starts

@@ -59,8 +59,8 @@ log = logging.getLogger("ringlog.client")
 BATCHES_PER_SECOND = 4
 """Minimum number of batches per second in a rate-limited run, to spread the records evenly."""
 QUOTA_PAUSE_MS = 100
-OLD_BROKER_LETTERS = 64
-"""The most dead letters that a broker before 0.8.0 copies in one request."""
+OLD_BLOCK = 64
+"""`BLOCK` before 0.8.0, and the most dead letters that such a broker copies in one request."""
 
 
 @dataclass
@@ -112,6 +112,7 @@ class PartitionRedrive:
         self._fetched = FetchedRecords([], 0)
         self._chosen: list[DeadLetter] = []
         """The dead letters of the current block that wait for their batch."""
+        self._has_sent = False
         self._max_letters = BLOCK
         if run.options.rate is not None:
             self._max_letters = max(1, int(run.options.rate / BATCHES_PER_SECOND))
@@ -120,6 +121,14 @@ class PartitionRedrive:
     @property
     def _redriven(self) -> RedrivenOffsets:
         return self._run.checkpoints[self.number].brought
+
+    @property
+    def _has_old_batches(self) -> bool:
+        """Whether batches must end as before 0.8.0, because one of those may be in doubt."""
+        member = self._run.member
+        if member is None or self._options.discards or self._options.new_value is not None:
+            return False
+        return member.has_old_generation(self.number)
 
     def _redrive(self) -> Steps[None]:
         start = self._offsets.start
@@ -138,11 +147,14 @@ class PartitionRedrive:
             return
         careful_until = self._run.checkpoints[self.number].careful_until
         while at < end:
-            stop = min(end, (at // BLOCK + 1) * BLOCK)
+            block = OLD_BLOCK if self._has_old_batches else BLOCK
+            stop = min(end, (at // block + 1) * block)
             if at < careful_until < stop:
                 stop = careful_until
             if not (yield from self._redrive_block(at, stop)):
                 return
+            if self._run.member is not None and self._has_sent and self._has_old_batches:
+                yield from self._run.member.renew_generation(self.number)
             at = stop
 
     def _redrive_block(self, at: int, stop: int) -> Steps[bool]:
@@ -258,6 +270,8 @@ class PartitionRedrive:
     def _next_letters(self) -> list[DeadLetter]:
         """Return the first chosen dead letters that the size and the rate allow in one batch."""
         max_bytes = min(BATCH_BYTES, self._options.max_batch_bytes or BATCH_BYTES)
+        if self._has_old_batches:
+            max_bytes = BATCH_BYTES  # only `_encode` applied the topic's limit
         letters = self._chosen[: self._max_letters]
         size_bytes = 0
         for count, letter in enumerate(letters):
@@ -314,9 +328,9 @@ class PartitionRedrive:
         error = None if member is None else (yield from self._send(letters, batch))
         if error is None:
             return (yield from self._finish(letters, handed_end))
-        may_be_too_many = self._options.is_by_broker and len(letters) > OLD_BROKER_LETTERS
+        may_be_too_many = self._options.is_by_broker and len(letters) > OLD_BLOCK
         if may_be_too_many and isinstance(error, InvalidRequest):
-            self._max_letters = OLD_BROKER_LETTERS
+            self._max_letters = OLD_BLOCK
             return True
         self._fail(error)
         return False
@@ -362,6 +376,7 @@ class PartitionRedrive:
             hint = re.sub(r"(acl allow .*) write$", r"\1 redrive", error.hint)
             error = reworded(error, hint=hint)
         if error is None:
+            self._has_sent = True
             return None
         if response.lost or isinstance(error, UNKNOWN_OUTCOME):
             return OutcomeUnknown(

@@ -34,7 +34,15 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.client.protocol.struct import Message
 from ringlog.storage.records.codec import encode_batch
-from tests.unit.broker.groups.group_broker import GROUP, TOPIC, described, fill, records_of
+from ringlog.tools.simulator.disk.crash_images import CrashMode
+from tests.unit.broker.groups.group_broker import (
+    GROUP,
+    TOPIC,
+    described,
+    fill,
+    records_of,
+    restart_after_crash,
+)
 from tests.unit.client.admin_harness import AdminHarness, fail, make_dead_letters
 
 LETTERS = f"{TOPIC}.{GROUP}.dlq"
@@ -526,14 +534,32 @@ def test_a_filtered_run_that_ends_at_any_request_sends_each_once(monkeypatch, er
         assert sent_values(harness, 14, partition) == [n for n in range(14) if n % 3]
 
 
-def test_the_last_batch_of_a_killed_run_with_the_blocks_of_0_7_0_is_stored_once(monkeypatch):
-    harness = with_letters(1, 140)
-    monkeypatch.setattr("ringlog.client.admin.redrive_partition.BLOCK", 64)
-    end_at_request(harness, 4, GeneratorExit)
-    with pytest.raises(GeneratorExit):
-        redrive(harness)
-    assert len(sent_values(harness, 140)) == 128
-    monkeypatch.undo()
-    harness.bench.advance(40_000)
-    assert redrive(harness) == (76, 0, 64)
-    assert sent_values(harness, 140) == list(range(140))
+@pytest.mark.parametrize("second_kill", [None, 1, 2, 4])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_the_last_batch_of_a_killed_run_of_0_7_0_is_stored_once(monkeypatch, restarts, second_kill):
+    def is_wanted(letter):
+        return letter.offset != 5
+
+    def kill_at(request):
+        end_at_request(harness, request, GeneratorExit)
+        with pytest.raises(GeneratorExit):
+            redrive(harness, match=is_wanted)
+        if restarts:
+            harness.bench = restart_after_crash(
+                harness.bench, harness.internal_client, CrashMode.KILL
+            )
+        harness.bench.advance(70_000)
+
+    harness = with_letters(1, 200)
+    with monkeypatch.context() as patch:
+        patch.setattr("ringlog.client.admin.redrive_partition.BLOCK", 64)
+        patch.setattr("ringlog.client.admin.redrive_member.LARGE_BLOCKS", "")
+        kill_at(4)
+    assert len(sent_values(harness, 200)) == 127
+    if second_kill is not None:
+        kill_at(second_kill)
+    harness.requests.clear()
+    redrive(harness, match=is_wanted)
+    assert sent_values(harness, 200) == [n for n in range(200) if n != 5]
+    assert sum(isinstance(one, ProduceRequest) for one in harness.requests) <= 2
+    assert redrive(harness) == (1, 0, 199)
