@@ -6,6 +6,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 from functools import partial
+from types import SimpleNamespace
 
 import confluent_kafka as kafka
 import pytest
@@ -130,7 +131,7 @@ def test_native_kafka_and_celery_workers_repeat_nothing(site, start):
     with (
         start() as new,
         Admin(new.address) as admin,
-        Shop(new, site.folder) as shop,
+        Shop(SimpleNamespace(address=new.address.split(",")[0]), site.folder) as shop,
         supervised(new) as (done, restart),
     ):
 
