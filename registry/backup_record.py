@@ -43,4 +43,4 @@ class BackupRecord(msgspec.Struct, frozen=True):
     places: dict[str, str] = {}
     """Where the controllers' data directories were, by their UUIDs. Since 0.8.0."""
     may_be_clone: bool = False
-    """Whether one of those has been elsewhere since, and nobody has claimed the store."""
+    """Whether one of those has been copied since, and nobody has claimed the store."""

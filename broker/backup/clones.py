@@ -3,16 +3,17 @@
 A clone has the original's id, and so its folders in the store. Neither knows which one it is, and
 whichever writes first continues the backup. It deletes nothing while there is a sign of the other:
 
-- Its data directory is not where it was. That also works while the original is stopped.
+- Its data directory has been copied. That also works while the original is stopped.
 - The store has a note, which a cluster leaves when it finds checkpoints that it did not write.
-  That also works for a snapshot of a whole machine, in which no directory has moved.
+  That also works for a snapshot of a volume or a machine, which looks like the original.
 
-A cluster that was moved looks like a clone, so only an operator ends this, with a *claim*.
+A move to another disk is a copy too, so only an operator ends this, with a *claim*.
 """
 
 from msgspec.structs import replace
 
 from ringlog.registry.backup_record import BackupRecord
+from ringlog.storage.portable import is_copy
 
 CLONE_PREFIX = "clone-"
 """Begins the writer ids of a cluster that may be a clone."""
@@ -22,9 +23,9 @@ MAX_PLACES = 64
 def with_place(record: BackupRecord, directory_id: str, place: str) -> BackupRecord:
     """Return the record for a controller whose data directory is in this place."""
     places = dict(list(record.places.items())[-MAX_PLACES:])
-    has_moved = places.pop(directory_id, place) != place
+    was_copied = is_copy(places.pop(directory_id, place), place)
     places[directory_id] = place
-    return replace(record, places=places, may_be_clone=record.may_be_clone or has_moved)
+    return replace(record, places=places, may_be_clone=record.may_be_clone or was_copied)
 
 
 def sharing_warning(record: BackupRecord, *, has_note: bool) -> str:

@@ -16,6 +16,7 @@ from ringlog.copying.expiry import expire
 from ringlog.copying.formats import Checkpoint, Copy, Span, TopicBackup
 from ringlog.copying.stores import open_store
 from ringlog.registry.backup_record import BackupRecord
+from ringlog.storage.portable import place_of
 from ringlog.tools.bench.bucket import KEYS, Bucket
 from ringlog.tools.bench.scenarios.backup_expiry import expiry_requests
 from tests.backup.conftest import contents
@@ -120,6 +121,28 @@ def test_a_clone_needs_no_consent_in_an_empty_store(site):
     with type(source)(folder, object_store=(site.folder / "own").as_uri()) as clone:
         assert site.run("backup", "reset", "-b", clone.address)[0] == 0
         assert not site.now(clone)["is_shared"]
+
+
+@pytest.mark.parametrize("change", ["mount point", "permissions", "inode", "copy"])
+def test_only_a_copy_of_the_data_directory_stops_the_expiry(site, monkeypatch, change):
+    with monkeypatch.context() as patch:
+        if change == "inode":  # some network and FUSE file systems number them anew at each mount
+            patch.setattr(
+                "ringlog.broker.server.place_of",
+                lambda *names: re.sub(r" \d+ ", " 1 ", place_of(*names)),
+            )
+        with site.source() as source:
+            site.now(source)
+    folder = site.folder / "source"
+    if change == "mount point":
+        folder = folder.rename(site.folder / "elsewhere")
+    elif change == "permissions":
+        for path in folder.rglob("*"):
+            path.chmod(path.stat().st_mode)
+    elif change == "copy":
+        shutil.copytree(folder.rename(site.folder / "original"), folder)
+    with type(source)(folder, object_store=site.url) as broker:
+        assert site.now(broker)["is_shared"] == (change == "copy")
 
 
 def test_uploads_overlap_and_no_checkpoint_lists_a_pack_that_failed(site, monkeypatch):
