@@ -50,26 +50,35 @@ def _compared_with_rows(
     has_records: Callable[[int, range], bool],
 ) -> Stored:
     """Without the export's last commit in the log, only the rows can show that it was undone."""
-    ends = table.row_ends()
-    rewound = {}
-    partitions = []
-    for number, name in offset_names(topic, logs, table.stored).items():
-        log = logs[number]
-        end, exported = ends.get(number, 0), table.stored(name) or 0
-        absent = range(max(end, log.start), min(exported, log.stop))
-        # A RESTORE may also have removed rows whose records the topic no longer has.
-        is_lost = table.origin.restored_at is not None and end < min(exported, log.start)
-        if is_lost or (absent and has_records(number, absent)):
-            rewound[name] = end if is_lost else absent.start
-            partitions.append(f"{topic.name}-{number}")
-    text = f"the table lacks the last exported rows of {some_of(partitions)}"
     origin = table.origin
-    is_deleted = origin.deleted_at is not None and origin.restored_at is None
-    if rewound and is_deleted and "rewound" not in stops.accepted:
-        stops.warn(f"{text}, after the DELETE in version {origin.deleted_at}; they stay deleted")
-    elif (
-        rewound
-        and stops.check(f"{text}, after a RESTORE or DELETE", "rewound", "missing") == "rewound"
-    ):
+    names = offset_names(topic, logs, table.stored)
+
+    def first_missing(ends: Mapping[int, int]) -> dict[int, int]:
+        offsets = {}
+        for number, name in names.items():
+            log = logs[number]
+            end, exported = ends.get(number, 0), table.stored(name) or 0
+            absent = range(max(end, log.start), min(exported, log.stop))
+            # A RESTORE may also have removed rows whose records the topic no longer has.
+            is_lost = origin.restored_at is not None and end < min(exported, log.start)
+            if is_lost or (absent and has_records(number, absent)):
+                offsets[number] = end if is_lost else absent.start
+        return offsets
+
+    missing = first_missing(table.row_ends())
+    if not missing:
+        return table.stored
+    partitions = [f"{topic.name}-{number}" for number in missing]
+    text = f"the table lacks the last exported rows of {some_of(partitions)}"
+    if origin.deleted_at and origin.restored_at is None and "rewound" not in stops.accepted:
+        # A DELETE explains only rows that were there before it. An expired RESTORE may precede it.
+        before = table.row_ends_at(origin.deleted_at - 1)
+        if before is not None and not first_missing(before):
+            stops.warn(
+                f"{text}, after the DELETE in version {origin.deleted_at}; they stay deleted"
+            )
+            return table.stored
+    if stops.check(f"{text}, after a RESTORE or DELETE", "rewound", "missing") == "rewound":
+        rewound = {names[number]: offset for number, offset in missing.items()}
         return lambda name: rewound.get(name, table.stored(name))
     return table.stored

@@ -1,7 +1,7 @@
 """Columns whose types come from `--column-type` or an Avro schema, and not from their values."""
 
 import re
-from collections.abc import Container, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -31,6 +31,8 @@ _AVRO = {
     **dict.fromkeys(["local-timestamp-millis", "local-timestamp-micros"], LOCAL_TIME),
 }
 _MAX_PRECISION = 38
+_MARK = b"ringlog.declared"
+"""A key in the metadata of each column that `--column-type` has created. It is a stored format."""
 
 
 def parse_types(pairs: Sequence[str], selected: Container[str]) -> Declared:
@@ -122,3 +124,23 @@ def with_column(kind: pa.StructType, path: Path, added: pa.DataType) -> pa.Struc
             grown = with_column(fields[name].type, (one.name,), one.type)
             fields[name] = fields[name].with_type(grown)
     return pa.struct(fields.values())
+
+
+def with_mark(kind: pa.StructType, path: Path) -> pa.StructType:
+    """Mark a new nested field as declared, so that later runs fill it in the same way."""
+    fields = {one.name: one for one in kind}
+    field = fields[path[0]]
+    if len(path) > 1:
+        fields[field.name] = field.with_type(with_mark(field.type, path[1:]))
+    else:
+        fields[field.name] = field.with_metadata({_MARK: b"column-type"})
+    return pa.struct(fields.values())
+
+
+def marked_paths(kind: pa.StructType, path: Path = ()) -> Iterator[Path]:
+    """Yield the fields that `with_mark` has marked."""
+    for field in kind:
+        if types.is_struct(field.type):
+            yield from marked_paths(field.type, (*path, field.name))
+        elif _MARK in (field.metadata or ()):
+            yield (*path, field.name)

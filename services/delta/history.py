@@ -21,6 +21,7 @@ class Origin(NamedTuple):
     restored_at: int | None = None
     repaired_at: int | None = None
     deleted_at: int | None = None
+    """The first DELETE since then that the log still has."""
 
 
 def origin_of(newest: int, read: Callable[[int], Actions | None]) -> Origin:

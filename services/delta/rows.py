@@ -13,7 +13,7 @@ from ringlog.client.tables.arrays import to_columns
 from ringlog.client.tables.rows import MAX_WARNINGS
 from ringlog.client.tables.text import to_json
 from ringlog.services.delta.columns import LOCAL_TIME, Growth, Path, leaves_of
-from ringlog.services.delta.declared import Declared, type_at, with_column
+from ringlog.services.delta.declared import Declared, marked_paths, type_at, with_column, with_mark
 from ringlog.services.delta.misfits import Fitting, Misfits, sift
 
 DAY = "_day"
@@ -57,6 +57,8 @@ def with_declared(schema: pa.Schema, given: Declared, suggested: Declared) -> pa
                 f"column {'.'.join(path)!r} cannot get the type {wanted}: {reason}",
                 hint="omit that --column-type, or export to a new place",
             )
+        if type_at(pa.struct(schema), path) is None:
+            kind = with_mark(kind, path)
     return pa.schema(kind)
 
 
@@ -119,7 +121,7 @@ class RowMaker:
     ) -> _Converted:
         parsed = self._source.parse(raw, is_survey=growth is None)
         rows = list(parsed.values())
-        fitting = Fitting(self._declared)
+        fitting = Fitting({*self._declared, *marked_paths(fields)})
         sifted = sift(rows, fields, fitting)
         if sifted.misfits and growth and (grown := growth.grown(rows, fields)) != fields:
             fields = grown

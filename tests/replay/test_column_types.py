@@ -201,3 +201,16 @@ def test_a_time_with_a_zone_fills_a_column_without_one_in_utc(site):
     assert "--column-type" not in site.err
     assert table["at"].to_pylist() == [NOON.replace(tzinfo=None)] * 2
     assert json.loads(table["_misfits"][1].as_py()) == later
+
+
+def test_a_column_stays_declared_in_later_runs(site):
+    site.send([{"x": 1, "in": {"x": 1}}])
+    table_of(site)
+    options = ("--column-type=n=int", "--column-type=in.n=int")
+    for x in (2, 2.5, "3"):  # the float rewrites the table
+        site.send([{"n": "7", "x": x, "in": {"n": "8"}}])
+        table = table_of(site, *options)
+        options = ()
+    found = [(row["n"], row["in"]["n"], row["x"]) for row in table.to_pylist()]
+    assert found[1:] == [(7, 8, 2), (7, 8, 2.5), (7, 8, None)]
+    assert table.schema.field("n").metadata == {b"ringlog.declared": b"column-type"}

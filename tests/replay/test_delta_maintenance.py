@@ -322,6 +322,22 @@ def test_the_newest_rows_are_deleted_after_their_commit_has_left_the_log(site, o
     assert "DELETE" in site.err
 
 
+@pytest.mark.parametrize("is_vacuumed", [False, True])
+def test_a_delete_does_not_hide_a_restore_that_has_left_the_log(site, is_vacuumed):
+    night(site, 0, 1)
+    good = owner(site).version()
+    night(site, 2)
+    owner(site).restore(good)
+    expire_log(site)
+    owner(site).delete("n = 0")
+    if is_vacuumed:
+        owner(site).vacuum(0, dry_run=False, enforce_retention_duration=False)
+    send(site, [3])
+    assert numbers(site, code=3) == [1]
+    assert "after a RESTORE or DELETE" in site.err
+    assert numbers(site, "--accept=rewound") == [1, 2, 3]
+
+
 def test_the_statistics_of_many_days_skip_files_and_hide_no_row(site, monkeypatch):
     monkeypatch.setattr("ringlog.services.delta.table.OPEN_DAYS", 2)
     bounded = {
