@@ -127,3 +127,34 @@ def test_each_delivery_has_its_own_header(target, option):
     for text in ("a\n1\n", "b\n2\n"):
         target.job(write("v.csv", text), *CSV, option)
     assert target.values() == [{"a": "1"}, {"b": "2"}]
+
+
+@pytest.mark.parametrize("title", ["Sales,,\n", "Sales,,\n,,\n2024-03-04,,\n"])
+def test_a_title_is_no_row_of_a_rotated_csv(target, title):
+    write("in/v.csv.1", "a,b,c\n1,2,3\n")
+    write("in/v.csv", f"{title}a,b,c\n4,5,6\n")
+    assert "above the header row" in target.job("in", *CSV, LOGS, code=2)
+    write("in/v.csv", "x,,\n4,5,6\na,b,c\n")
+    target.job("in", *CSV, LOGS)
+    assert [one["a"] for one in target.values()] == ["1", "x", "4"]
+
+
+@pytest.mark.parametrize("nights", [(1, 2, 3), (1, 3), (3,)])
+@pytest.mark.parametrize("archive", ["app.log-2024030{}", "app.log-2024030{}.gz", "old/{}"])
+def test_a_truncated_log_may_repeat_its_lines_and_add_more(target, archive, nights):
+    for day in (1, 2, 3):
+        write(LOG, "".join(f"{n}\n" for n in range(2 * day)))
+        if day in nights:
+            assert "warning" not in target.job("in", "--files-are=truncated-logs")
+        move(shutil.copy(append(LOG, f"{2 * day}\n"), "copy"), f"in/{archive.format(day)}")
+    expected = [*range(3), *range(5), *range(6)]
+    assert sorted(target.values()) == sorted(expected)
+    if 2 in nights or archive.startswith(LOG.name):  # otherwise nothing shows their order
+        assert target.values() == expected
+
+
+def test_a_copied_log_that_may_have_been_truncated_is_reported(target):
+    target.job(write(LOG, "1\n").parent, LOGS)
+    shutil.copy(LOG, "in/app.log.1")
+    assert "truncated-logs" in target.job(write(LOG, "1\n2\n").parent, LOGS, "--quiet")
+    assert target.values() == [1, 2]

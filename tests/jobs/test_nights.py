@@ -105,6 +105,23 @@ def test_logrotate(target, mode, count):
     assert stored == sorted(stored)
 
 
+@needs("logrotate")
+@pytest.mark.parametrize("mode", ["rotate 1", "rotate 2", "rotate 3,compress,delaycompress"])
+def test_numbered_copies_of_a_truncated_log_that_repeats_itself(target, mode):
+    LOG.parent.mkdir(mode=0o700)
+    settings = "\n".join(["copytruncate", *mode.split(",")])
+    Path("conf").touch(mode=0o600)
+    Path("conf").write_text(f'"{LOG.absolute()}" {{\n{settings}\n}}\n')
+    expected = []
+    for count in (1, 2, 3, 3, 3, 3, 2, 4):
+        time.sleep(0.02)  # the times of files advance in ticks
+        append(LOG, "".join(f"{n}\n" for n in range(count)))
+        expected += range(count)
+        target.job("in", "--files-are=truncated-logs")
+        assert target.values() == expected
+        subprocess.run(["logrotate", "--force", "--state=state", "conf"], check=True)
+
+
 def rotate(log, rng):
     older = {path: int(path.name.split(".")[2]) for path in log.parent.glob(f"{log.name}.*")}
     for path in sorted(older, key=older.get, reverse=True):

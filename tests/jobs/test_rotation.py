@@ -163,6 +163,18 @@ def test_stored_positions_continue_through_a_rotation(target, part, more):
     assert target.values() == [1, 2, 3, 4]
 
 
+def test_a_position_of_0_8_0_has_the_header_of_its_log(target):
+    stored = (
+        '{"version":1,"rows":1,"records":1,"checksum":2680731582,"is_done":true,"stamp":"",'
+        '"file":{"name":"v.csv","header":[";",["a","b"]]}}'
+    )
+    target.produce(append("first", "0\n"), "--job", "other")
+    with BatchProducer(target.address) as producer:
+        producer.send(f"{target.topic}.ringlog-jobs", stored, "nightly/v.csv").result()
+    target.job(append("v.csv", "1;2\n3;4\n"), "--format=csv", "--csv-as-json")
+    assert target.values() == [0, {"a": "3", "b": "4"}]
+
+
 def test_files_that_were_written_together_are_not_the_same(target):
     names = [append(name, "1\n") for name in ("north", "south")]
     for name in names:
@@ -247,3 +259,14 @@ def test_unpacked_files_may_share_their_time_and_rows(target, name, modified_ns)
         os.utime(append(f"in/{name.format(store)}", "{}\n"), ns=(0, modified_ns))
         target.job("in")
     assert len(target.values()) == 2
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("app.log", "app.log.1.gz"), ("app.log.1", "app.log.2.gz"), ("app.log", "old/app.log.1.gz")],
+)
+def test_only_the_name_shows_a_rotation_if_no_file_takes_the_old_one(target, old, new):
+    target.job(append(Path("in", old), "1\n").parent)
+    move(f"in/{old}", f"in/{new}")
+    target.job("in")
+    assert target.values() == [1]

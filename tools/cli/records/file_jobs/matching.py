@@ -96,16 +96,28 @@ class _Matching:
         logs = {name: log for name, log in self._logs.items() if self._tasks[name].needs_reading}
         signs = Signs(dict(self._unmatched), self._present, logs)
         rotated = set(logs.values())
-        candidates = [
-            (-self._positions[part].rows, sign, _is_compressed(task), order, part)
-            for order, task in enumerate(changed)
-            for part, sign in signs.of(task.file).items()
-        ]
-        for _, sign, _, order, part in sorted(candidates):
+        refilled = self._refilled_names(logs)
+        candidates = []
+        for order, task in enumerate(changed):
+            name = task.file.name
+            for part, sign in signs.of(task.file).items():
+                is_stale = name in refilled and name == self._states[part].name
+                is_stale &= task.file.status.st_mtime_ns != self._states[part].modified_ns
+                rows = self._positions[part].rows
+                candidates.append((-rows, is_stale, sign, _is_compressed(task), order, part))
+        for _, _, sign, _, order, part in sorted(candidates):
             task = changed[order]
             if not task.part and part in self._unmatched:
                 self._try(task, part, sign, was_rotated=task.file.name in rotated)
         return signs
+
+    def _refilled_names(self, logs: Mapping[str, str]) -> set[str]:
+        """Return the files of the logs that were truncated. Their positions have moved on."""
+        bases = set(logs.values()) & set(self._tasks)
+        for name, base in logs.items():
+            if base in bases and not self._was_truncated(self._tasks[base], self._tasks[name].file):
+                bases.remove(base)
+        return bases | {name for name, base in logs.items() if base in bases}
 
     def _try(self, task: Task, part: str, sign: Sign, *, was_rotated: bool) -> None:
         """Give a position to a file if it continues it. The first case that applies decides.
@@ -159,27 +171,37 @@ class _Matching:
         new.sort(key=_is_compressed)
         lost = self._lost_parts(changed, new) if new else []
         for part in sorted(lost, key=lambda part: -self._positions[part].rows):
-            state = self._states[part]
-            # A log's oldest file is deleted, and never becomes one of its newer files.
-            own_log = {part.rpartition("#")[0] or part, *names.bases(state.name)}
-            for task in new:
-                name = task.file.name
-                if task.part or self._logs.get(name, name) in own_log - {state.name}:
-                    continue
-                is_other = name != state.name and names.fields_of(name) == names.fields_of(
-                    state.name
-                )
-                has_head = is_other and self._contents.head(task.file, state.header) is not None
-                if has_head and self._begins_with(task, part):
-                    self._assign(task, part)
-                    break
+            if heir := next((task for task in new if self._is_heir(task, part)), None):
+                self._assign(heir, part)
+
+    def _is_heir(self, task: Task, part: str) -> bool:
+        """Return True if a new file with another name begins with the rows of a position."""
+        name = task.file.name
+        state = self._states[part]
+        if task.part or name == state.name or names.fields_of(name) != names.fields_of(state.name):
+            return False
+        # A log's oldest file is deleted, and never becomes one of its newer files.
+        own_log = {part.rpartition("#")[0] or part, *names.bases(state.name)}
+        if self._logs.get(name, name) in own_log - {state.name}:
+            return False
+        has_head = self._contents.head(task.file, state.header) is not None
+        return has_head and self._begins_with(task, part)
+
+    def _has_lost_rows(self, task: Task, new: list[Task]) -> bool:
+        part = task.part
+        if self._states[part].name == task.file.name and self._positions[part].records:
+            copies = (one for one in new if self._was_truncated(task, one.file))
+            if any(self._is_heir(one, part) for one in copies):
+                return True
+        # `_try` trusts a first row, which is not enough if a new file has it too.
+        return any(self._has_head(one, part) for one in new) and not self._begins_with(task, part)
+
+    def _was_truncated(self, log: Task, copy: Snapshot) -> bool:
+        return self._rules.files_are == "truncated-logs" and log.file.is_newer_than(copy)
 
     def _lost_parts(self, changed: list[Task], new: list[Task]) -> Iterator[str]:
         for task in changed:
-            # `_try` trusts a first row, which is not enough if a new file has it too.
-            is_open = task.part and task.needs_reading
-            has_rival = is_open and any(self._has_head(one, task.part) for one in new)
-            if has_rival and not self._begins_with(task, task.part):
+            if task.part and task.needs_reading and self._has_lost_rows(task, new):
                 self._unmatched[task.part] = self._states[task.part]
                 task.part = ""
                 task.start = Position()
@@ -205,7 +227,7 @@ class _Matching:
         headers = {one.name: one.header for one in self._states.values() if not one.is_replaced}
         for base, log in logs.items():
             others = [task for task in log if task.file.name != base]
-            is_log = self._rules.files_are == "logs" or base in origins.values()
+            is_log = self._rules.are_logs or base in origins.values()
             is_log |= any(names.shows_rotation(task.file.name, base) for task in others)
             if is_log and any(task.needs_reading and not task.start.rows for task in log):
                 header = headers.get(base)
@@ -296,10 +318,12 @@ class _Matching:
                     yield other
 
     def _was_refilled(self, log: Task, copy: Snapshot) -> bool:
-        """Return True if a log was written to after it was copied, and yet has no more rows.
+        """Return True if a log was truncated after it was copied, so that equal rows are new ones.
 
-        It was truncated then, and any equal rows are new ones.
+        Unless the user says so, that shows only if it was written to and yet has no more rows.
         """
+        if self._was_truncated(log, copy):
+            return True
         if log.file.status.st_mtime_ns <= copy.status.st_ctime_ns:
             return False
         try:

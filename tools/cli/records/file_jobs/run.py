@@ -137,7 +137,14 @@ class FileJob:
             original = original.original
         if original.is_rewritten or original.damage:
             return
-        self.report(f"{task.file.file.path} is a copy of {original.file.file.path}")
+        text = f"{task.file.file.path} is a copy of {original.file.file.path}"
+        if original.file.is_newer_than(task.file) and self.rules.files_are != "truncated-logs":
+            say(
+                f"warning: {text}; if that log was truncated and has repeated these rows, they "
+                "are skipped, which --files-are truncated-logs prevents"
+            )
+        else:
+            self.report(text)
         state = replace(
             self._state(task),
             copy_of=original.part,

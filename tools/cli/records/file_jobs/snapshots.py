@@ -46,6 +46,10 @@ class Snapshot:
         status = self.status
         return f"{status.st_size}:{status.st_mtime_ns}:{status.st_ctime_ns}:{status.st_ino}"
 
+    def is_newer_than(self, other: "Snapshot") -> bool:
+        """Return True if it was modified later."""
+        return self.status.st_mtime_ns > other.status.st_mtime_ns
+
     def open(self) -> BinaryIO:
         """Return a stream of the listed bytes. This and its `read1` raise FileChanged."""
         stream = _Stream(self.file.path, self.status.st_size)

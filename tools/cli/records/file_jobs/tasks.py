@@ -24,6 +24,11 @@ class Rules(NamedTuple):
     """A checksum of how files are read."""
 
     @property
+    def are_logs(self) -> bool:
+        """Whether the user has said that the files grow and rotate."""
+        return self.files_are in {"logs", "truncated-logs"}
+
+    @property
     def replaces(self) -> bool:
         """Whether an unrelated file may take the name of an earlier one."""
         return self.reuses_names or self.files_are == "deliveries"
@@ -67,13 +72,13 @@ class Plan:
         places = {task: place for place, task in enumerate(tasks) if task.needs_reading}
         for base, log in self.logs.items():
             by_age = [task for task in log if task in places and task.file.status.st_size]
-            if rules.files_are == "logs":
+            if rules.are_logs:
                 by_age.sort(key=lambda task: task.file.name == base)
             given = sorted(by_age, key=places.__getitem__)
             if given == by_age:
                 continue
             is_listed = names.is_listing([task.file.name for task in given])
-            if rules.files_are == "logs" or (is_listed and _is_rotation(by_age, base)):
+            if rules.are_logs or (is_listed and _is_rotation(by_age, base)):
                 on_guess(f"{paths_of(by_age)} are sent in this order, as the files of one log")
                 for old, new in zip(given, by_age, strict=True):
                     tasks[places[old]] = new
