@@ -5,6 +5,7 @@ The threads and the loop take turns, so runs repeat exactly, and time passes onl
 
 import asyncio
 import threading
+from functools import partial
 from types import SimpleNamespace
 
 from ringlog.client import Consumer
@@ -13,11 +14,11 @@ from ringlog.client import Consumer
 class LockstepThread(threading.Thread):
     """A thread that runs only while the event loop waits for it."""
 
-    def __init__(self, target, **_):
+    def __init__(self, target, args=(), **_):
         super().__init__(daemon=True)
         self.loop = getattr(threading.current_thread(), "loop", None) or asyncio.get_running_loop()
         self.ended = self.loop.create_future()
-        self._work = target
+        self._work = partial(target, *args)
         self._own_turn = threading.Semaphore(0)
         self._loops_turn = threading.Semaphore(0)
 
