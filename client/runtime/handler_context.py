@@ -3,6 +3,7 @@
 import contextvars
 import decimal
 import sys
+from contextlib import AbstractContextManager, nullcontext
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime import failure_watch
@@ -29,6 +30,17 @@ def _separate() -> None:
     # The caller may be a handler itself, whose record is not this thread's.
     current_records.set(None)
     failure_watch.leave_inherited_watches()
+
+
+def own_flask_context() -> AbstractContextManager[object]:
+    """Return a new context of the Flask application that this thread has inherited, if any.
+
+    Flask's extensions keep one database session for each context. If threads shared it, one's
+    rollback would discard the writes of another, whose record would still be acked.
+    """
+    flask = sys.modules.get("flask")
+    app = getattr(flask, "current_app", None)  # a proxy, which is false outside a context
+    return app.app_context() if app else nullcontext()
 
 
 def check_thread_was_accepted(error: BaseException) -> None:
