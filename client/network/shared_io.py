@@ -43,7 +43,7 @@ _NEVER_MS = sys.maxsize
 
 
 class SharedIo:
-    """Creates clients that share I/O. They must have the same addresses and credentials."""
+    """Creates clients that share I/O. Those with the same addresses must have the same key."""
 
     def __init__(self) -> None:
         self._lock = RLock()
@@ -55,6 +55,8 @@ class SharedIo:
         """Return a client that connects on first use. The caller must close it."""
         with self._lock:
             hub = self._hub
+            if hub is not None and hub.config.bootstrap != config.bootstrap:
+                hub = None  # `ringlog.testing` has moved this client, and others may have stayed
             if hub is None or not hub.users or hub.is_over:
                 hub = self._hub = _Hub(replace(config, ping_ms=min(config.ping_ms, PING_MS)))
             client = SharedClient(config, hub, group_id, self._release)

@@ -7,7 +7,7 @@ from ringlog.testing import LocalBroker
 from tests.fixtures.processes import environment
 
 APPLICATION = """
-import os
+import os, threading
 from ringlog import Admin, AsyncAdmin, AsyncBatchProducer, AsyncConsumer, BatchProducer, Consumer
 from ringlog.client import ImportJob
 from ringlog.pubsub import get_pubsub
@@ -18,6 +18,17 @@ consumer = Consumer("orders", group_id="shop", value_deserializer="json")
 admin, job, pubsub = Admin(), ImportJob("orders", "nightly"), get_pubsub()
 async_admin, async_producer = AsyncAdmin(), AsyncBatchProducer()
 async_consumer = AsyncConsumer("orders", group_id="async")
+readers = [pubsub.create_consumer("q1/shop/flow/mail", name, bytes, "earliest") for name in "ab"]
+pubsub.create_producer("q1/shop/flow/mail", bytes).send(b"for a customer")
+
+def listen():  # its consumer stays, on connections that it shared with the readers
+    listener = pubsub.create_consumer("q1/shop/flow/mail", "audit", bytes)
+    is_listening.set()
+    threading.Event().wait()
+
+is_listening = threading.Event()
+threading.Thread(target=listen, daemon=True).start()
+assert is_listening.wait(60)
 named = Admin(os.environ["RINGLOG_BOOTSTRAP_SERVERS"])
 """
 TESTS = """
@@ -57,6 +68,7 @@ def test_with_the_fixture(topic, ringlog_broker, number):
     shop.consumer.run(lambda record: seen.append(record.value), until_end=True)
     assert seen == [number, 3, 4, 5, {"total": 6}]
     shop.pubsub.create_producer("q1/shop/flow/mail", bytes).send(b"hello")
+    assert [reader.receive(60_000).value() for reader in shop.readers] == [b"hello"] * 2
     assert any("mail" in name for name in shop.admin.list_topics())
     assert "production" in shop.named.list_topics()
     shop.producer.close()  # as a web framework does after each test
