@@ -60,12 +60,17 @@ def ring_partition(key: bytes, partitions: int) -> int:
 @functools.lru_cache(maxsize=128)
 def _ring(partitions: int) -> "array[int]":
     """Return the sorted nodes. Each has its point in the high 32 bits, and its partition below."""
-    nodes = (
-        _point(b"partition-%d-replica-%d" % (partition, number)) << 32 | partition
-        for partition in range(partitions)
-        for number in range(RING_VNODES)
-    )
-    return array("Q", sorted(nodes))
+    # A sort holds the GIL, and so would stall a broker's reactor even from the scheduler's worker
+    # thread. The nodes are therefore split by their first byte, and sorted one arc at a time.
+    arcs = [array("Q") for _ in range(256)]
+    for partition in range(partitions):
+        for number in range(RING_VNODES):
+            point = _point(b"partition-%d-replica-%d" % (partition, number))
+            arcs[point >> 24].append(point << 32 | partition)
+    nodes = array("Q")
+    for arc in arcs:
+        nodes.extend(sorted(arc))
+    return nodes
 
 
 def _point(data: bytes) -> int:
