@@ -4,14 +4,17 @@ import asyncio
 import contextvars
 import decimal
 import sqlite3
+import subprocess
 import threading
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
 from ringlog.client import BatchProducer, InvalidArgument, Record, RetryLater, TopicPartition
 from ringlog.idempotency import MemoryStore, idempotent
 from tests.fixtures.clients import consumer_of, make_topic, read
+from tests.fixtures.processes import command, environment
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 BOTH_RUNS = pytest.mark.parametrize("method", ["run", "run_batches"])
@@ -93,6 +96,18 @@ def test_closing_without_any_answer_warns(broker, member, caplog, answer, iterat
         elif answer != "none":
             consumer.commit({TopicPartition("t", 0): 1} if answer == "offsets" else None)
     assert caplog.text.count("acknowledged none of its records") == (answer == "none")
+
+
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
+@pytest.mark.usefixtures("member")
+def test_a_command_that_cannot_write_gives_no_advice_about_acks(broker):
+    words = command("consume", "t", "--group=g", "--until-end", "-b", broker.address)
+    with Path("/dev/full").open("wb") as full:
+        done = subprocess.run(
+            words, stdout=full, stderr=subprocess.PIPE, env=environment(), check=False
+        )
+    assert b"No space left" in done.stderr
+    assert b"acknowledged none" not in done.stderr
 
 
 @pytest.mark.usefixtures("member")

@@ -50,5 +50,6 @@ def test_overlapping_calls_stop_with_the_remedy(work, broker):
     done = work("--concurrency=2")
     assert done.returncode != 0
     assert b"open the connection in the handler" in done.stderr
+    assert b"acknowledged none" not in done.stderr
     with consumer_of(broker.address, "t", group_id="g") as consumer:
         assert [one.attempt for one in read(consumer, 4)] == [1] * 4

@@ -69,6 +69,8 @@ def read_as_member(
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
             dead_letter_topic=None if reads_dead_letters else GROUP_DEFAULT,
         ) as consumer:
+            # If the first write fails, advice about `ack` would only mislead.
+            consumer._in_flight.timeouts.warns_at_close = False  # noqa: SLF001 not for applications
             written, next_check_s = 0, time.monotonic() + POLL_S
 
             def waits_at() -> int | None:
