@@ -69,8 +69,6 @@ def read_as_member(
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
             dead_letter_topic=None if reads_dead_letters else GROUP_DEFAULT,
         ) as consumer:
-            # If the first write fails, advice about `ack` would only mislead.
-            consumer._in_flight.timeouts.warns_at_close = False  # noqa: SLF001 not for applications
             written, next_check_s = 0, time.monotonic() + POLL_S
 
             def waits_at() -> int | None:
@@ -138,6 +136,8 @@ def _write(consumer: Consumer, records: list[Record], write: Callable[[Record], 
 
     Records that were reassigned to another member while a write blocked are skipped.
     """
+    # If the first write fails, advice about `ack` would only mislead.
+    consumer._in_flight.timeouts.warns_at_close = False  # noqa: SLF001 not for applications
     chunks = []
     # The processing deadline runs only for the first unacknowledged record of a poll. That is
     # always the first record of a chunk, because each chunk is acked in reverse order. Extend all
