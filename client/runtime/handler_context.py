@@ -13,10 +13,6 @@ _SQLITE_REFUSAL = "SQLite objects created in a thread can only be used in that s
 _MAX_CAUSES = 10
 
 
-class ThreadRefused(InvalidArgument):
-    """Ends a run, and leaves the handler's records unanswered."""
-
-
 def context_for_thread(caller: contextvars.Context) -> contextvars.Context:
     """Return a copy of the caller's context for one handler thread."""
     context = caller.copy()
@@ -43,22 +39,30 @@ def own_flask_context() -> AbstractContextManager[object]:
     return app.app_context() if app else nullcontext()
 
 
-def check_thread_was_accepted(error: BaseException) -> None:
-    """Raise ThreadRefused if a handler's error says that SQLite refused its thread.
+def is_thread_refused(error: BaseException) -> bool:
+    """Return True if an error says that SQLite refused the handler's thread.
 
     No record is to blame for that, and every other one would fail too.
     """
     if (sqlite3 := sys.modules.get("sqlite3")) is None:
-        return
+        return False
     cause: BaseException | None = error
     for _ in range(_MAX_CAUSES):  # libraries such as SQLAlchemy wrap the error
         if cause is None:
-            return
+            break
         if isinstance(cause, sqlite3.ProgrammingError) and _SQLITE_REFUSAL in str(cause):
-            raise ThreadRefused(
-                "the handler runs on a thread of its own, and used a SQLite connection that "
-                "another thread had opened; its record has used no attempt",
-                hint="open the connection in the handler, or with a concurrency of 1, pass "
-                "check_same_thread=False to sqlite3.connect",
-            ) from error
+            return True
         cause = cause.__cause__ or cause.__context__
+    return False
+
+
+def refused_thread_error(cause: BaseException) -> InvalidArgument:
+    """Return the error with which such a run ends."""
+    error = InvalidArgument(
+        "the handler runs on a thread of its own, and used a SQLite connection that another "
+        "thread had opened; its record has used no attempt",
+        hint="open the connection in the handler, or with a concurrency of 1, pass "
+        "check_same_thread=False to sqlite3.connect",
+    )
+    error.__cause__ = cause
+    return error
