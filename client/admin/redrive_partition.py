@@ -5,8 +5,8 @@ import logging
 import math
 import re
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from ringlog.client.admin.dead_letter_topic import (
@@ -63,8 +63,7 @@ OLD_BLOCK = 64
 """`BLOCK` before 0.8.0, and the most dead letters that such a broker copies in one request."""
 
 
-@dataclass
-class RunState:
+class RunState(Struct):
     """What the partitions of one run over one dead-letter topic share."""
 
     dlq: DeadLetterTopic

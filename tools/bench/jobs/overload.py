@@ -24,6 +24,8 @@ from ringlog.tools.bench.stats import percentile
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import BrokerProcess
 
+DISK_BYTES = 64 << 20
+"""Room for the journal and the few small records."""
 CAPACITY = 100
 RATES = (50, 100, 200, 400, 800)
 SPIKE_RATE = 800
@@ -66,7 +68,10 @@ def measure(
         )
         return Grid(with_load_average(title), COLUMNS, rows)
 
-    with working_directory(folder) as workdir, running_process(BrokerProcess(workdir)) as broker:
+    with (
+        working_directory(folder, DISK_BYTES) as workdir,
+        running_process(BrokerProcess(workdir)) as broker,
+    ):
         with Admin(broker.address) as admin:
             admin.create_topic(TOPIC, partitions)
         return {"overload": asyncio.run(run(broker))}

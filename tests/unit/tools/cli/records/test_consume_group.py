@@ -12,6 +12,7 @@ import pytest
 
 from ringlog.client import Record
 from ringlog.client.errors import LeaderNotAvailable, RinglogError, UnknownGroup
+from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.health import Health
@@ -35,6 +36,8 @@ class World:
 
 class Consumer:
     """A fake `Consumer`."""
+
+    _in_flight = InFlightRecords()
 
     def __init__(self, topics: list[str], *, group_id: str, **_settings: object) -> None:
         assert (topics, group_id) == (["t"], "g")
