@@ -9,12 +9,9 @@ import weakref
 from collections.abc import Mapping
 from typing import Any
 
-
-class DefaultAddress(str):
-    """An address that ringlog took from the environment, and that the application did not name."""
-
-    __slots__ = ()
-
+from ringlog.client.default_address import DefaultAddress
+from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, DEFAULT_BOOTSTRAP
+from ringlog.client.runtime.credentials import CREDENTIALS_VARIABLE
 
 clients: "weakref.WeakValueDictionary[int, Any]" = weakref.WeakValueDictionary()
 """By `id`, because an application's subclass may not be hashable."""
@@ -29,10 +26,6 @@ def at_fixture(address: str) -> dict[str, object]:
 
 def tracked(arguments: Mapping[str, Any]) -> Mapping[str, Any]:
     """Take the `locals()` of a client's constructor, and return the arguments for it to use."""
-    # These load ZeroMQ, which `ringlog.pubsub` must not do when it imports `DefaultAddress`.
-    from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, DEFAULT_BOOTSTRAP
-    from ringlog.client.runtime.credentials import CREDENTIALS_VARIABLE
-
     servers = arguments["bootstrap_servers"]
     if not isinstance(servers, DefaultAddress | None):
         return arguments

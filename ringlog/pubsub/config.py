@@ -7,7 +7,7 @@ import os
 from collections.abc import Mapping
 from typing import Any, Self
 
-from ringlog.client.runtime.default_cluster import DefaultAddress
+from ringlog.client.default_address import DefaultAddress
 from ringlog.pubsub.backends import BACKENDS
 
 log = logging.getLogger(__name__)

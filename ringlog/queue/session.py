@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from ringlog.client import ClientClosed, InvalidArgument
+from ringlog.client.default_address import DefaultAddress
 from ringlog.client.runtime.credentials import CredentialsSource
-from ringlog.client.runtime.default_cluster import DefaultAddress
 from ringlog.queue.connection import Connection
 from ringlog.queue.custom_store import CustomStore
 
