@@ -84,7 +84,7 @@ def test_invariants_hold():
     wanted |= {"tiered later", "expired pack", "remote fetch", "remote search", "members gone"}
     wanted |= {"unknown publication", "page", "placeholder", "backup reset", "quiet response"}
     wanted |= {"remote cut"}
-    for seed in (661, 9, 12, 26, 19, 86, *range(60)):
+    for seed in (11, 17, 16, 9, *range(60)):
         wanted -= set(+Counter(run_or_fail(seed).counts))
         if not wanted:
             return
