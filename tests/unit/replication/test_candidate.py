@@ -190,8 +190,19 @@ def test_no_vote_is_granted_while_there_is_a_live_leader(trial: bool) -> None:
     bench = led()
     terms = {name: one.raft.term for name, one in bench.all.items()}
     for voter in "ab":
-        assert not granted(bench, voter, term=9, last_term=1, end=(2, 1), trial=trial)
+        assert not granted(
+            bench, voter, term=2 if trial else 9, last_term=1, end=(2, 1), trial=trial
+        )
     assert {name: one.raft.term for name, one in bench.all.items()} == terms
+
+
+def test_voter_that_is_stranded_in_a_higher_term_gets_an_election():
+    """It lost the election of term 2, and cannot tell the leader of term 1."""
+    bench = led()
+    assert granted(bench, "b", term=3, last_term=1, end=(2, 1), trial=True)
+    assert (bench["b"].raft.term, bench["b"].raft.leader) == (2, None)
+    bench.pass_time(SETTINGS.quiet_heartbeat_ms)
+    assert bench["a"].raft.term >= 2
 
 
 def test_thesis_4_2_3_transfer_gets_votes_despite_a_live_leader() -> None:
