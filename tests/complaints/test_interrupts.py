@@ -78,7 +78,9 @@ def test_ctrl_c_interrupts_every_blocking_call_and_the_program_exits(
     assert min(waits.values()) < 0.1
     assert max(waits.values()) < 15
     assert program.returncode == -signal.SIGINT
-    assert errors.endswith("KeyboardInterrupt\n"), errors
+    without_warning = errors.partition("this consumer acknowledged none")[0]
+    assert without_warning.endswith("KeyboardInterrupt\n"), errors
+    assert errors.count("Traceback") == 1, errors
     with consumer_of(address, topic, auto_offset_reset="earliest") as consumer:
         values = {record.value for record in read(consumer, 6)}
     assert values == {b"0", b"first", b"second", b"leaves at once", b"waits", b"for more"}

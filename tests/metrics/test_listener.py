@@ -71,7 +71,9 @@ def test_checks_follow_the_life_cycle_and_notice_a_stuck_reactor(tmp_path, monke
     until(lambda: statuses(address) == [200, 200, 200])
 
     released = threading.Event()
-    core.post(lambda: released.wait(WAIT_TIMEOUT_S))
+    is_stuck = threading.Event()
+    core.post(lambda: is_stuck.set() or released.wait(WAIT_TIMEOUT_S))
+    assert is_stuck.wait(WAIT_TIMEOUT_S)  # a check can overtake a posted call
     with monkeypatch.context() as patch:
         patch.setattr(reactor_calls, "TIMEOUT_S", 0.02)
         assert statuses(address) == [503, 503, 503]

@@ -274,7 +274,9 @@ def run_scenario(scenario: Scenario) -> None:
     real = Partition.readable_from
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Partition, "readable_from", readable_from)
-        patch.setattr(Ledger, "is_full", lambda one: one.waiting_ranges >= scenario.max_unsettled)
+        patch.setattr(
+            Ledger, "is_full", lambda one, _limit=0: one.waiting_ranges >= scenario.max_unsettled
+        )
         patch.setattr(poller, "DESERIALIZE_SLICE_MS", scenario.take_ms)
         scenario.loop.install(patch)
         try:
