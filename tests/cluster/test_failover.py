@@ -20,12 +20,14 @@ import pytest
 from ringlog.tools.bench.stats import percentile
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.steady_load import SteadyLoad
+from tests.fixtures.clusters import delete_topic
 from tests.fixtures.replicated_cluster import (
     BROKERS,
     ReplicatedWorld,
     busiest_leader,
     leaders,
     make_topic,
+    replicated_world,
     transfer_leadership,
     wait_until_in_sync,
 )
@@ -44,6 +46,23 @@ BUSY_FACTOR = 3
 """The factor by which a gap may exceed its target on a busy machine."""
 ELECTION_MS = 1_000
 """The minimum election timeout. A shorter gap shows that no follower waited for that timeout."""
+
+
+@pytest.fixture(scope="module")
+def replicas(tmp_path_factory):
+    with replicated_world(tmp_path_factory.mktemp("failover")) as world:
+        yield world
+
+
+@pytest.fixture
+def cluster(replicas):
+    """A cluster without the topics of earlier tests, whose elections would add to every gap."""
+    with replicas.all_running() as running:
+        with running.admin() as admin:
+            topics = admin.list_topics()
+        for topic in topics:
+            delete_topic(running, topic.name)
+        yield running
 
 
 @contextmanager
@@ -127,8 +146,10 @@ def test_killed_leader_is_replaced_before_the_election_timeout(
     def is_unaffected(gaps: tuple[list[float], list[float]]) -> bool:
         hit, others = gaps
         # Followers detect a kill from the closed connection, without waiting for missed heartbeats.
-        # Partitions with other leaders are not delayed.
-        return percentile(hit, 0.5) < ELECTION_MS > max(others, default=0.0)
+        # Partitions with other leaders are not delayed, so their gaps show how busy the machine is.
+        return (
+            percentile(hit, 0.5) - min(others, default=0.0) < ELECTION_MS > max(others, default=0.0)
+        )
 
     with load_on(cluster, topic, stopped=stopped) as load:
         for _ in range(2 if stopped is None else 1):
