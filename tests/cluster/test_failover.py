@@ -61,7 +61,7 @@ def cluster(replicas):
         with running.admin() as admin:
             topics = admin.list_topics()
         for topic in topics:
-            delete_topic(running, topic.name)
+            delete_topic(running, topic)
         yield running
 
 

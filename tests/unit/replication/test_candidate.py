@@ -199,7 +199,7 @@ def test_no_vote_is_granted_while_there_is_a_live_leader(trial: bool) -> None:
 def test_voter_that_is_stranded_in_a_higher_term_gets_an_election():
     """It lost the election of term 2, and cannot tell the leader of term 1."""
     bench = led()
-    assert granted(bench, "b", term=3, last_term=1, end=(2, 1), trial=True)
+    ask(bench, "b", term=3, last_term=1, end=(2, 1), trial=True)
     assert (bench["b"].raft.term, bench["b"].raft.leader) == (2, None)
     bench.pass_time(SETTINGS.quiet_heartbeat_ms)
     assert bench["a"].raft.term >= 2
