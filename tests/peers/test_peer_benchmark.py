@@ -82,3 +82,11 @@ def test_json_jobs_compare_kafka_with_both_codecs(tmp_path):
     assert list(jobs) == ["ingest", "group", "replay"]
     for job in jobs.values():
         assert [side["name"] for side in job["sides"]][-2:] == ["Kafka, json", "Kafka, msgspec"]
+
+
+def test_three_encrypted_replicas_are_compared(tmp_path):
+    options = "--replicas 3 --keys --only bulk --records 2048 --runs 1 --warm-up 0 --install --json"
+    command = [sys.executable, "-m", "ringlog", "bench", "peers", *options.split()]
+    report = json.loads(subprocess.check_output([*command, "--data-dir", tmp_path]))
+    assert [one["name"] for one in report["brokers"]] == ["ringlog", "Kafka", "Kafka, flushing"]
+    assert all(side["rates"][1] > 0 for side in report["consume"]["sides"])

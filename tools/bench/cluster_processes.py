@@ -65,7 +65,13 @@ def running_process(broker: BrokerProcess) -> Iterator[BrokerProcess]:
 
 
 @contextmanager
-def running_cluster(folder: Path, kafka_port: int | None = None) -> Iterator[LocalCluster]:
+def running_cluster(
+    folder: Path,
+    kafka_port: int | None = None,
+    *,
+    options: Sequence[str] = (),
+    credentials: Path | None = None,
+) -> Iterator[LocalCluster]:
     """Run ZooKeeper and three brokers in `folder`. Yield once all brokers see each other."""
     zookeeper = ZooKeeperServer(folder / "zookeeper", port=free_port())
     zookeeper.folder.mkdir()
@@ -74,14 +80,14 @@ def running_cluster(folder: Path, kafka_port: int | None = None) -> Iterator[Loc
         with (
             watched("ZooKeeper", zookeeper.pid, zookeeper.log_path),
             LocalCluster(
-                folder, zookeeper.address, brokers=BROKERS, kafka_port=kafka_port
+                folder, zookeeper.address, brokers=BROKERS, kafka_port=kafka_port, options=options
             ) as cluster,
             ExitStack() as watches,
         ):
             for broker in cluster.brokers:
                 watches.enter_context(watched_broker(broker))
             for address in cluster.addresses:
-                _wait_for_all_brokers(address)
+                _wait_for_all_brokers(address, credentials)
             yield cluster
     finally:
         zookeeper.stop()
@@ -101,9 +107,9 @@ def create_topic_with_leaders(
     return time.monotonic() - began_s
 
 
-def _wait_for_all_brokers(address: str) -> None:
+def _wait_for_all_brokers(address: str, credentials: Path | None) -> None:
     deadline_s = time.monotonic() + READY_TIMEOUT_S
-    with Admin(address) as admin:
+    with Admin(address, credentials=credentials) as admin:
         while True:
             seen = admin.describe_cluster()
             if len(seen.brokers) == BROKERS and seen.controller >= 0:

@@ -122,16 +122,22 @@ def _ringlog_cluster(folder: Path) -> Iterator[Running]:
 
 
 @contextmanager
-def _kafka_cluster(settings: Mapping[str, object], folder: Path) -> Iterator[Running]:
+def _kafka_cluster(
+    settings: Mapping[str, object],
+    folder: Path,
+    listeners: Sequence[Mapping[str, int]] = ({},) * REPLICAS,
+) -> Iterator[Running]:
     from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
 
     connect, port = partial(KafkaDriver, replicas=REPLICAS), free_port()
     settings = {**settings, "min.insync.replicas": 2, "offsets.topic.replication.factor": REPLICAS}
     with ExitStack() as stack:
         nodes = []
-        for node in range(1, REPLICAS + 1):
+        for node, own in enumerate(listeners, start=1):
             (home := folder / str(node)).mkdir()
-            server = peer_servers.kafka(home, settings, node=node, controller_port=port)
+            server = peer_servers.kafka(
+                home, settings, listeners=own, node=node, controller_port=port
+            )
             nodes.append(stack.enter_context(_running(f"Kafka {node}", connect, server)))
         yield nodes[0]._replace(other_pids=tuple(one.pid for one in nodes[1:]))
 
@@ -173,14 +179,23 @@ def _secured_kafka_listener(folder: Path) -> Iterator[Running]:
 
 
 @contextmanager
-def _secured_kafka(folder: Path) -> Iterator[Running]:
-    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver, allow_user
+def _secured_ringlog_cluster(folder: Path) -> Iterator[Running]:
+    options = security.make_keys(folder)
+    started_at = time.monotonic()
+    with running_cluster(folder, options=options, credentials=folder / "admin.key") as cluster:
+        address = cluster.bootstrap_servers
+        key = security.add_user(folder, address)
+        connect = partial(RinglogDriver, credentials=key, replicas=REPLICAS)
+        first, *others = (broker.pid for broker in cluster.brokers)
+        yield Running(connect, address, first, started_at, tuple(others))
 
+
+def _kafka_security(folder: Path) -> tuple[security.Login, dict[str, object]]:
+    """Create a login with its certificate. Return it, and the settings that Kafka needs."""
     certificate, key = security.make_certificate(folder)
     key.write_text(key.read_text() + certificate.read_text())  # Kafka reads both from one file
     login = security.Login(certificate, secrets.token_hex())
-    settings = {
-        **_FLUSHING,
+    return login, {
         "ssl.keystore.type": "PEM",
         "ssl.keystore.location": key,
         "sasl.enabled.mechanisms": "PLAIN",
@@ -191,11 +206,34 @@ def _secured_kafka(folder: Path) -> Iterator[Running]:
         "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
         "super.users": "User:ANONYMOUS",  # Kafka itself, on its other listeners
     }
+
+
+@contextmanager
+def _secured_kafka(folder: Path) -> Iterator[Running]:
+    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver, allow_user
+
+    login, settings = _kafka_security(folder)
     port = free_port()
-    server = peer_servers.kafka(folder, settings, listeners={"SASL_SSL": port})
+    server = peer_servers.kafka(folder, {**settings, **_FLUSHING}, listeners={"SASL_SSL": port})
     with _running("Kafka", partial(KafkaDriver, login=login), server) as running:
         allow_user(running.address)
         yield running._replace(address=f"{HOST}:{port}")
+
+
+@contextmanager
+def _secured_kafka_cluster(settings: Mapping[str, object], folder: Path) -> Iterator[Running]:
+    """Run three nodes that also encrypt their replication, as ringlog's do."""
+    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver, allow_user
+
+    login, secure = _kafka_security(folder)
+    secure["inter.broker.listener.name"] = "SSL"
+    secure["ssl.truststore.type"] = "PEM"
+    secure["ssl.truststore.location"] = login.certificate
+    listeners = [{"SASL_SSL": free_port(), "SSL": free_port()} for _ in range(REPLICAS)]
+    with _kafka_cluster({**settings, **secure}, folder, listeners) as running:
+        allow_user(running.address)
+        connect = partial(KafkaDriver, replicas=REPLICAS, login=login)
+        yield running._replace(connect=connect, address=f"{HOST}:{listeners[0]['SASL_SSL']}")
 
 
 def _rabbitmq(folder: Path) -> AbstractContextManager[Running]:
@@ -307,6 +345,14 @@ SECURED = {
     "kafka-flush": BROKERS["kafka-flush"]._replace(start=_secured_kafka),
 }
 """The brokers that can run with encryption, logins and ACLs."""
+SECURED_CLUSTERS = {
+    "ringlog": BROKERS["ringlog"]._replace(start=_secured_ringlog_cluster),
+    "kafka": _KAFKA._replace(start=partial(_secured_kafka_cluster, {})),
+    "kafka-flush": BROKERS["kafka-flush"]._replace(
+        start=partial(_secured_kafka_cluster, _FLUSHING)
+    ),
+}
+"""The brokers that can do both."""
 TRANSACTIONAL = [BROKERS[name] for name in ("kafka-listener", "kafka-flush", "ringlog")]
 """The brokers whose transactions are compared."""
 SHARING = [BROKERS["kafka-listener"], BROKERS["kafka-flush"]]

@@ -57,6 +57,9 @@ STEPS = {
     "replicated": Step(
         "peers --replicas 3 --brokers kafka --runs 3", f"{_FEW} --warm-up 0", 700, takes_logs=True
     ),
+    "secured-cluster": Step(
+        "peers --replicas 3 --keys --runs 3", f"{_FEW} --warm-up 0", 1500, takes_logs=True
+    ),
     "recovery": Step("recovery", "--batches 20", limit_s=600),
     "transactions": Step("transactions --records 0", "--aborted 100", 360, takes_logs=True),
     "delivery": Step("delivery", "--records 5 --partitions 12"),
@@ -117,6 +120,7 @@ DEFAULT_STEPS = [
         "json",
         "shapes",
         "secured",
+        "secured-cluster",
         "replicated-requests",
         "recovery",
         "retention",

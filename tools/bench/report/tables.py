@@ -293,6 +293,7 @@ _TABLES: dict[str, Callable[[Result], Iterator[Table | str]]] = {
     # In the other steps, start-up includes adding users or starting nodes one after another.
     "peers": partial(_contest, with_start=True),
     "secured": _contest,
+    "secured-cluster": _contest,
     "replicated": _contest,
     "replicated-requests": _contest,
     "sends": _sends,

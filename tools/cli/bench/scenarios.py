@@ -491,9 +491,9 @@ def _contestants(
     """Return the brokers that `bench peers` must start for `parts`."""
     if not parts:
         raise click.UsageError(f"--only needs some of {', '.join(contest.PARTS)}.")
-    if is_replicated + keys + bool(parts & {"transactions", "shapes"}) > 1:
+    if (is_replicated or keys) and parts & {"transactions", "shapes"}:
         raise click.UsageError(
-            "Choose only one of --keys, --replicas 3 and transactions or shapes."
+            "Transactions and shapes cannot be combined with --keys or --replicas 3."
         )
     if keys and "json" in parts:
         raise click.UsageError("--only json cannot be combined with --keys.")
@@ -501,7 +501,7 @@ def _contestants(
         require_extra("this benchmark", "bench", "confluent_kafka")
     known = peer_brokers.CLUSTERS if is_replicated else peer_brokers.BROKERS
     if keys:
-        known = peer_brokers.SECURED
+        known = peer_brokers.SECURED_CLUSTERS if is_replicated else peer_brokers.SECURED
     names = f"ringlog,{names if _is_given('brokers') else ','.join(known)}"
     chosen = [known[name] for name in _chosen(names, known, "broker", "--brokers")]
     takers = [one for one in chosen if one.takes_requests]

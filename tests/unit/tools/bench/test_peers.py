@@ -27,7 +27,7 @@ def test_values_come_from_the_log_files(tmp_path):
         (["--brokers", "kafka,pulsar"], "unknown broker 'pulsar'. Valid names: ringlog, kafka"),
         (["--only", "speed"], "unknown part 'speed'"),
         (["--only", ""], "--only needs some of bulk"),
-        (["--keys", "--replicas", "3"], "Choose only one of"),
+        (["--keys", "--only", "shapes"], "cannot be combined with --keys"),
         (["--only", "requests", "--brokers", "redis"], "needs kafka-listener or kafka-flush"),
         (["--logs", "."], "has no *.log file"),
         (["--logs", ".", "--value-bytes", "100"], "--logs cannot be combined"),
