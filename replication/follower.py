@@ -71,6 +71,9 @@ from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
 
+IN_SYNC_MS = 2_000
+"""How long a follower may lack a commit, or not hear from the leader, and still serve readers."""
+
 
 class ReceivedBatch(msgspec.Struct, frozen=True):
     """A record batch or a `Run` from an `Append`. The first 16 bytes of `data` are ignored."""
@@ -175,8 +178,10 @@ class Follower(Role):
     """The follower role. A replica also has this role while it knows no leader."""
 
     __slots__ = (
+        "_awaited_commit",
         "_catch_up_target",
         "_dropped_batches",
+        "_has_kept_up",
         "_last_acked",
         "_replica",
         "_reply",
@@ -194,6 +199,20 @@ class Follower(Role):
         self._catch_up_target: Position | None = None
         # Whether batches have been dropped since disk space ran low.
         self._dropped_batches = False
+        # A heartbeat's commit position that was not stored here, and when that heartbeat came.
+        self._awaited_commit: tuple[Position, int] | None = None
+        # Whether the commit position before that one was stored within `IN_SYNC_MS`.
+        self._has_kept_up = False
+
+    def is_in_sync(self, now_ms: int) -> bool:
+        """Return True if this replica has all but the last moments of the committed log."""
+        replica = self._replica
+        if not (self._has_kept_up and replica.may_vote) or replica.leader_seen_ms is None:
+            return False
+        if self._awaited_commit is not None and now_ms - self._awaited_commit[1] > IN_SYNC_MS:
+            return False
+        # A sleeping replica is woken when the leader's broker falls silent.
+        return replica.is_asleep or now_ms - replica.leader_seen_ms <= IN_SYNC_MS
 
     # -- events
 
@@ -291,6 +310,7 @@ class Follower(Role):
         replica = self._replica
         if message.commit > replica.commit:
             self._note_commit(message.commit)
+        self._measure_lag(message.commit)
         if message.target and not replica.view.is_blank:
             # A replica that is catching up compacts once, when it has reached the target.
             has_target = message.target <= min(replica.commit, replica.verified).offset
@@ -299,6 +319,19 @@ class Follower(Role):
         if message.sleep and self._may_sleep(sender, message):
             replica.sleep()
         self._respond_to_heartbeat(sender, message.round)
+
+    def _measure_lag(self, commit: Position) -> None:
+        """Time one commit position after another. Under load, the latest may never be stored."""
+        now_ms = self._replica.now_ms
+        stored = self._ackable()
+        if commit <= stored:
+            self._has_kept_up = True
+            self._awaited_commit = None
+        elif self._awaited_commit is None:
+            self._awaited_commit = commit, now_ms
+        elif self._awaited_commit[0] <= stored:
+            self._has_kept_up = now_ms - self._awaited_commit[1] <= IN_SYNC_MS
+            self._awaited_commit = commit, now_ms
 
     def _may_sleep(self, leader: str, message: Heartbeat) -> bool:
         replica = self._replica

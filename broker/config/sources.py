@@ -28,6 +28,7 @@ CLIENT_VARIABLES = frozenset(
     PREFIX + name
     for name in (
         "BOOTSTRAP_SERVERS",
+        "CLIENT_RACK",
         "CREDENTIALS",
         "DEBUG",
         "TEST_LOGS",

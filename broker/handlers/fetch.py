@@ -20,6 +20,8 @@
 - A fetch in a session reads only the marked partitions (see `fetch_sessions`).
 - A fetch that names ranges gets only those offsets (see `storage.records.range_cutter`). Batches
   that it uses in part are cached for the next one.
+- A follower answers only if the fetch allows it, and only with committed records from its own disk.
+  It reports no error, tiered offset or lost range, but sends the reader to the leader.
 - Fetches that wake together get a limited share of each event-loop iteration.
 
 A *standing fetch* is a session's fetch that allows interim responses. When a few new records wake
@@ -74,6 +76,7 @@ from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.range_cutter import Cut, RangeCutter
+from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import LeaderEpoch, Offset
 
 MAX_PARTITIONS = 4_096
@@ -88,14 +91,15 @@ class _Read:
     """The read of one partition in one fetch attempt."""
 
     __slots__ = (
-        "cost_bytes", "cut", "cutter", "data", "error", "failed_at", "is_at_end", "is_limited",
-        "is_remote", "partition", "plan", "source", "uncommitted", "uncut", "view",
+        "cost_bytes", "cut", "cutter", "data", "error", "failed_at", "is_at_end", "is_follower",
+        "is_limited", "is_remote", "partition", "plan", "source", "uncommitted", "uncut", "view",
     )  # fmt: skip
 
     def __init__(self, *, uncommitted: bool) -> None:
         self.uncommitted = uncommitted
         self.view: Callable[[ReadResult], ReadResult] | None = None
         self.is_at_end = False
+        self.is_follower = False
         self.partition: Partition | None = None
         self.error: BrokerError | None = None
         self.failed_at: int | None = None
@@ -134,6 +138,8 @@ class _Read:
                 result = self.view(result)
         if result is None:
             return None
+        if self.is_follower and any(header.is_lost for _, header in iter_runs(result.data)):
+            raise _ask_leader("it has lost some of these records")
         if self.cutter is None or self.cutter.wants_all(result.data, result.next_offset):
             self.cost_bytes = len(result.data)
             return result
@@ -389,9 +395,15 @@ class _Fetch:
     ) -> None:
         try:
             partition = self._handler.partitions.find(
-                target.topic, target.topic_uuid, target.partition
+                target.topic,
+                target.topic_uuid,
+                target.partition,
+                allows_follower=target.allows_follower,
             )
             read.partition = partition
+            if target.allows_follower and not partition.is_leader:
+                read.is_follower = True
+                _check_follower(partition, target)
             _check_truncated(partition, target)
             is_readable = partition.readable_from(
                 Offset(target.offset), uncommitted=read.uncommitted
@@ -455,6 +467,10 @@ class _Fetch:
             read.error = self._handler.partitions.damage(partition, error)
         else:
             read.error = broker_error(error)
+        if read.is_follower:
+            read.partition = None  # so that the result has no offsets
+            if not isinstance(read.error, NotLeader):
+                read.error = _ask_leader(read.error.cause)
 
     def _cold_done(self, outcomes: _Outcomes | None, error: Exception | None) -> None:
         if outcomes is None:
@@ -674,6 +690,17 @@ def _check_ranges(request: FetchRequest, target: FetchPartition) -> None:
         )
 
 
+def _check_follower(partition: Partition, target: FetchPartition) -> None:
+    if not partition.group.follows_in_sync:
+        raise _ask_leader("it is not in sync")
+    if target.offset < partition.log.log_start:
+        raise _ask_leader(f"offset {target.offset} is not on its disk")
+
+
+def _ask_leader(why: str) -> NotLeader:
+    return NotLeader(f"the follower cannot answer: {why}", hint="fetch from the leader")
+
+
 def _check_epoch(partition: Partition, target: FetchPartition) -> None:
     """Check that this log has the client's leader epoch just before `target.offset`.
 
@@ -772,6 +799,6 @@ def _run_cold(cold: list[_Read], max_bytes: int) -> _Outcomes:
             result = read.run(cached_only=False)
             outcomes.append((read, result))
             max_bytes -= read.cost_bytes
-        except StorageError as error:
+        except (NotLeader, StorageError) as error:
             outcomes.append((read, error))
     return outcomes

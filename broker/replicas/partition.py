@@ -135,6 +135,7 @@ class Partition:
     """
 
     __slots__ = (
+        "_announced_end",
         "_commit_waits",
         "_confirm_waits",
         "_driver",
@@ -194,6 +195,7 @@ class Partition:
         )
         # (end offset, size) of each batch that is not readable yet, used to wake waiting fetches.
         self._unreadable: deque[tuple[Offset, int]] = deque()
+        self._announced_end = Offset(0)  # on a follower, the end for which fetches were woken
         driver.attach(self)
         group.attach(driver, self)
 
@@ -396,7 +398,8 @@ class Partition:
         self.check_open()
         high_watermark = self.high_watermark
         log_start = self.log.log_start
-        if not self._driver.knows_commit or high_watermark < log_start:
+        knows_commit = self._driver.knows_commit or self.group.follows_in_sync
+        if not knows_commit or high_watermark < log_start:
             # After a restart, this replica does not yet know which offsets are committed.
             raise self.group.not_available()
         if self.log.markers is not None and not uncommitted:
@@ -600,7 +603,7 @@ class Partition:
             _complete_all(self._stored_waits.release(position))
         unreadable = self._unreadable
         is_committed = unreadable and unreadable[0][0] <= self._driver.committed.offset
-        if is_committed and (size_bytes := self._new_bytes()):
+        if (is_committed or not self._was_leader) and (size_bytes := self._new_bytes()):
             self._listener.on_readable(self, size_bytes)
 
     def on_committed(self, position: Position) -> None:
@@ -615,6 +618,9 @@ class Partition:
     def _new_bytes(self) -> int:
         """Return the size of the batches that became readable since the last call."""
         size_bytes, end, unreadable = 0, self.readable_end, self._unreadable
+        if not self._was_leader and end > self._announced_end:
+            self._announced_end = end
+            return _ANY_AMOUNT_BYTES  # a follower does not keep the sizes
         while unreadable and unreadable[0][0] <= end:
             size_bytes += unreadable.popleft()[1]
         return size_bytes

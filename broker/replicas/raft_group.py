@@ -186,6 +186,11 @@ class RaftGroup:
         return self._raft.role is RoleName.LEADER
 
     @property
+    def follows_in_sync(self) -> bool:
+        """Whether this replica is a follower that may serve readers."""
+        return self._raft.follows_in_sync(self._runtime.monotonic_ms())
+
+    @property
     def leader(self) -> str | None:
         """Directory UUID of the current term's leader, or None if unknown."""
         return self._raft.leader

@@ -44,6 +44,7 @@ from ringlog.client.aio.waiting import cancel_task
 from ringlog.client.aio.worker_tasks import AsyncWorkers
 from ringlog.client.consumer.config import (
     GROUP_DEFAULT,
+    PARTITION_FETCH_BYTES,
     ConsumerConfig,
     DeserializationErrors,
     Deserializer,
@@ -184,7 +185,8 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         fetch_min_bytes: int = 1,
         fetch_max_wait_ms: int = 500,
         fetch_max_bytes: int = 50 * 1024 * 1024,
-        max_partition_fetch_bytes: int = 1024 * 1024,
+        max_partition_fetch_bytes: int = PARTITION_FETCH_BYTES,
+        client_rack: str | None = None,
         buffer_memory: int = 64 * 1024 * 1024,
         key_deserializer: Deserializer | None = None,
         value_deserializer: Deserializer | None = None,

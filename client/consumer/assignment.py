@@ -119,6 +119,11 @@ class Assignment:
         yield from self._lookups.check_partitions(wanted)
         yield from self._assign(wanted, (), None, None)
 
+    def look_up_starts(self, partitions: list[TopicPartition]) -> None:
+        """Begin to find the earliest offsets, for which a later `assign` would have to wait."""
+        with self._agent.changed:
+            self._fetcher.assign(partitions, EARLIEST)
+
     def _assign(
         self,
         wanted: list[TopicPartition],

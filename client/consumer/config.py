@@ -4,13 +4,19 @@ import os
 import random
 from collections.abc import Mapping
 from dataclasses import dataclass, fields, replace
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch import deserializing
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, RESETS, Fetcher
 from ringlog.client.fetch.requests import FetchLimits
-from ringlog.client.group.config import OPTIONS, GroupConfig, group_settings, reject_group_settings
+from ringlog.client.group.config import (
+    OPTIONS,
+    GroupConfig,
+    NotGiven,
+    group_settings,
+    reject_group_settings,
+)
 from ringlog.client.group.membership import SESSION_TIMEOUT_MS
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.messages import LATEST
@@ -26,6 +32,10 @@ from ringlog.client.runtime.credentials import credentials_from
 from ringlog.client.runtime.typed_values import typed_deserializer
 
 MIB = 1024 * 1024
+PARTITION_FETCH_BYTES: int = NotGiven(MIB)
+RACK_VARIABLE = "RINGLOG_CLIENT_RACK"
+RACK_WAIT_MS = 1_000
+"""The longest wait of a fetch with `client_rack`. A bad follower is noticed only after it."""
 MEMBER_PING_MS = 1_000
 RANGES_BYTES = 16 * MIB
 """The maximum buffer size of the fetcher that reads retries and leases."""
@@ -77,8 +87,11 @@ class ConsumerConfig:
 
     A response can always hold at least one batch.
     """
-    max_partition_fetch_bytes: int = MIB
-    """The target size per partition in a fetch response. A larger batch is still returned."""
+    max_partition_fetch_bytes: int = PARTITION_FETCH_BYTES
+    """The target size per partition in a fetch response. A larger batch is still returned.
+
+    Unless you set it, it is 1 MiB for every 5 ms of round trip to the brokers, from 1 to 8 MiB.
+    """
     buffer_memory: int = 64 * MIB
     """The limit on buffered and requested data, exceeded only if a single batch needs more.
 
@@ -110,6 +123,12 @@ class ConsumerConfig:
     once, and you must acknowledge `error.record`. `skip`: skip the record with a warning, and ack
     it in a group. `dead-letter`: reject the record (requires a group).
     """
+    client_rack: str | None = None
+    """Read from a replica whose broker has this `rack`, which saves traffic between zones.
+
+    New records arrive later, and a fetch waits for a second at most. The default is
+    `RINGLOG_CLIENT_RACK`, and an empty string means none.
+    """
 
     def __post_init__(self) -> None:
         """Raise InvalidArgument if a value is invalid."""
@@ -138,6 +157,11 @@ class ConsumerConfig:
         for name in ("key_deserializer", "value_deserializer"):
             function_or_json(name, getattr(self, name), deserializing.from_json)
         self.full_value_deserializer()
+        if not isinstance(cast("object", self.client_rack), str | None):
+            raise InvalidArgument(
+                f"client_rack is {self.client_rack!r}, which is not a string",
+                hint="pass the rack setting of the brokers in this zone",
+            )
         check_number("fetch_min_bytes", self.fetch_min_bytes, 1, 2**31 - 1)
         check_number("fetch_max_wait_ms", self.fetch_max_wait_ms, 10, 300_000)
         check_number("fetch_max_bytes", self.fetch_max_bytes, 1, 2**31 - 1)
@@ -153,12 +177,14 @@ class ConsumerConfig:
     @property
     def limits(self) -> FetchLimits:
         """The size and wait limits for the fetcher."""
+        wait_ms = self.fetch_max_wait_ms
         return FetchLimits(
             self.fetch_min_bytes,
-            self.fetch_max_wait_ms,
+            min(wait_ms, RACK_WAIT_MS) if self.client_rack else wait_ms,
             self.fetch_max_bytes,
-            self.max_partition_fetch_bytes,
+            int(self.max_partition_fetch_bytes),
             self.buffer_memory,
+            grows_with_distance=isinstance(self.max_partition_fetch_bytes, NotGiven),
         )
 
     def fetcher(self, io_config: ClientConfig, rng: random.Random) -> Fetcher:
@@ -169,7 +195,9 @@ class ConsumerConfig:
             # "latest" only sets where a new group starts. After a gap, a group resumes at the
             # oldest remaining record.
             reset = "earliest"
-        return Fetcher(self.limits, reset=reset, backoff=backoff, rng=rng)
+        return Fetcher(
+            self.limits, reset=reset, backoff=backoff, rng=rng, rack=self.client_rack or ""
+        )
 
     def ranges_fetcher(self, io_config: ClientConfig, rng: random.Random) -> Fetcher:
         """Create the second fetcher, which reads the short ranges of retries and leases."""
@@ -179,7 +207,9 @@ class ConsumerConfig:
             min_bytes=1,
         )
         backoff = Backoff(io_config.retry_backoff_ms, io_config.retry_backoff_max_ms)
-        return Fetcher(limits, reset=RESET_BY_OWNER, backoff=backoff, rng=rng)
+        return Fetcher(
+            limits, reset=RESET_BY_OWNER, backoff=backoff, rng=rng, rack=self.client_rack or ""
+        )
 
 
 _CLIENT_SETTINGS = (
@@ -205,6 +235,8 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfi
     values = {name: arguments[name] for name in own}
     if values["auto_offset_reset"] is None:
         values["auto_offset_reset"] = "latest" if group is None else "earliest"
+    if values["client_rack"] is None:
+        values["client_rack"] = os.environ.get(RACK_VARIABLE)
     io_config = ClientConfig(
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
         standby_servers=standby_addresses(arguments["standby_servers"]),

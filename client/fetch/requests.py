@@ -29,6 +29,9 @@ from ringlog.client.protocol.messages import (
 MAX_PARTITIONS_PER_REQUEST = 1000
 """Keeps a response below the limit on the number of payload frames."""
 
+GROWTH_STEP_MS = 5
+MAX_GROWTH = 8
+
 # Two more lookup targets, for callers that must not stop at an unfinished transaction as `LATEST`
 # does. Both are sent as `LATEST`, with flags.
 LOG_END = -1_000
@@ -81,6 +84,17 @@ class FetchLimits(NamedTuple):
     max_bytes: int
     partition_bytes: int
     buffer_bytes: int
+    grows_with_distance: bool = False
+
+    def for_round_trip(self, round_trip_ms: int) -> "FetchLimits":
+        """Return the limits for brokers at this distance.
+
+        A partition has one fetch in flight, so its rate is `partition_bytes` for each round trip.
+        """
+        if not self.grows_with_distance:
+            return self
+        factor = min(MAX_GROWTH, max(1, round_trip_ms // GROWTH_STEP_MS))
+        return self._replace(partition_bytes=self.partition_bytes * factor)
 
 
 def request_groups(states: Iterable[FetchState]) -> Iterator[list[FetchState]]:
@@ -147,6 +161,7 @@ def fetch_rows(
             1 if state.wants_one else min(size_bytes, limits.partition_bytes) or 1,
             state.previous_epoch,
             ranges,
+            state.is_at_follower,
         )
         rows.append(row)
     return rows

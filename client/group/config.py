@@ -24,11 +24,11 @@ _SETTINGS = GroupSettings.__struct_fields__
 _STRING_SETTINGS = ("group_mode", "assignor", "retry_order", "dead_letter_topic")
 
 
-class _NotGiven(int):
+class NotGiven(int):
     """Marks a default, because the released signatures have a number where None would belong."""
 
 
-MAX_PAUSE_MS: int = _NotGiven(300_000)
+MAX_PAUSE_MS: int = NotGiven(300_000)
 PAUSE_AFTER_FAILURES = 3
 
 
@@ -148,7 +148,7 @@ class GroupConfig:
     def pause_config(self) -> PauseConfig:
         """Resolve the pause arguments for the failure policy."""
         judges_errors = self.pause_on_outage or self.pause_on is not None
-        has_limit = not isinstance(self.max_pause_ms, _NotGiven)
+        has_limit = not isinstance(self.max_pause_ms, NotGiven)
         return PauseConfig(
             is_enabled=judges_errors or self.pause_after_failures is not None,
             outage_classes=tuple(self.pause_on or ()) if judges_errors else None,

@@ -127,6 +127,7 @@ class Connection:
         "max_message_bytes",
         "max_payload_frames",
         "may_limit_connections",
+        "opened_ms",
         "queue",
         "reason",
         "retry_at_ms",
@@ -149,6 +150,8 @@ class Connection:
         self.timer: TimedCall | None = None
         self.attempts = 0
         self.retry_at_ms = 0
+        self.opened_ms = 0
+        """When the latest connection attempt began."""
         self.reason = ""
         """Why the connection last failed or closed. Empty if it is ready or was never tried."""
         self.hint = ""

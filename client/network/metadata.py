@@ -165,6 +165,12 @@ class MetadataCache:
             return NO_EPOCH
         return view.partitions[partition].leader_epoch
 
+    def replicas_in(self, rack: str, topic: str, partition: int) -> list[int]:
+        """Return the known brokers in a rack that have a replica of a cached partition."""
+        replicas = self._topics[topic].partitions[partition].replicas
+        brokers = self._brokers
+        return [one for one in replicas if one in brokers and brokers[one].rack == rack]
+
     def partition_error(self, topic: str, partition: int) -> BrokerError | None:
         """Return the error that explains why a partition has no leader, if one is known."""
         view = self._topics.get(topic)

@@ -14,6 +14,7 @@ The pool does no I/O. It emits effects for the engine to execute.
 import logging
 import random
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from ringlog.client.errors import (
@@ -98,6 +99,14 @@ AUTHENTICATION_ATTEMPTS = 4
 
 NEXT_CANDIDATE_MS = 250
 """How long to wait for a connection attempt before trying another address in parallel."""
+
+DISTANT_MS = 15
+DISTANT_CONNECTIONS = 3
+"""If its first TCP connect takes `DISTANT_MS`, a client opens this many connections at once.
+
+A handshake takes up to seven round trips, and most clients need several brokers. Nearby, waiting
+for the metadata costs little, and saves the brokers connections.
+"""
 
 
 class Open(NamedTuple):
@@ -268,12 +277,27 @@ class ConnectionPool:
     def open(self, connection: Connection, now_ms: int) -> None:
         """Start a connection attempt and its timeout."""
         connection.state = ConnectionState.OPENING
+        connection.opened_ms = now_ms
         self._await_handshake(connection, now_ms, now_ms + self._config.connect_timeout_ms)
         self.effects.append(Open(connection.address))
 
     def on_probing(self, address: str, is_resolving: Callable[[], bool]) -> None:
         """Store a function that reports whether the attempt is still in its DNS lookup."""
-        self.connection(address).is_resolving = is_resolving
+        connection = self.connection(address)
+        connection.is_resolving = is_resolving
+        if not self.has_connected and address in self.sites.current:
+            due_ms = connection.opened_ms + DISTANT_MS
+            self._timers.at(due_ms, partial(self._open_more_if_distant, connection))
+
+    def _open_more_if_distant(self, first: Connection, now_ms: int) -> None:
+        if self.has_connected or first.state is not ConnectionState.OPENING:
+            return
+        candidates = self.candidates()
+        idle = [one for one in candidates if one.state is ConnectionState.IDLE]
+        missing = max(0, DISTANT_CONNECTIONS - (len(candidates) - len(idle)))
+        untried = [one for one in idle if not one.attempts]
+        for connection in self._rng.sample(untried, min(missing, len(untried))):
+            self.open(connection, now_ms)
 
     def on_opened(self, address: str) -> None:
         """Send the handshake on a newly opened connection."""

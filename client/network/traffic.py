@@ -18,6 +18,13 @@ PING_BYTES_PER_S = 1_024
 FEW_BYTES = 1_024
 STALL_MS = 3_000
 """Longer than TCP's retransmission delay after a lost packet."""
+LOST_PATH_MS = 4_000
+LOST_PATH_RETRANSMITS = 3
+"""A path is lost once TCP has had no ack for this long, and has timed out this often in a row.
+
+The kernel of a frozen broker still acks, and on a slow link TCP's timeouts are longer. Linux's own
+TCP_USER_TIMEOUT would also close a connection whose receiver is merely not reading.
+"""
 
 
 class TransferState(NamedTuple):
@@ -31,6 +38,8 @@ class TransferState(NamedTuple):
     """The outgoing bytes still buffered in ZeroMQ and the kernel."""
     silence_ms: int = 0
     """The time since data was received or a send made progress. Pongs wait behind a large send."""
+    has_lost_path: bool = False
+    """True if packets no longer get through, as when a NAT has forgotten the connection."""
 
 
 class Traffic:
@@ -76,7 +85,10 @@ class Traffic:
         is_arriving = has_begun and silence_ms < STALL_MS
         if self._leaving_ms is not None:
             silence_ms = min(silence_ms, now_ms - self._leaving_ms)
-        return TransferState(is_arriving, is_leaving, unsent_bytes, silence_ms)
+        has_lost_path = (
+            counters.retransmits >= LOST_PATH_RETRANSMITS and counters.since_ack_ms >= LOST_PATH_MS
+        )
+        return TransferState(is_arriving, is_leaving, unsent_bytes, silence_ms, has_lost_path)
 
 
 def wire_bytes(size_bytes: int) -> int:

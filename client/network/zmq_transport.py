@@ -51,6 +51,7 @@ NEVER_MS = (1 << 30) - 1
 HEARTBEAT_MS = 5_000
 SILENT_MS = 15_000
 SILENT = f"the connection was closed after receiving nothing for {SILENT_MS // 1_000} s"
+LOST_PATH = "the connection was closed because its packets no longer get through"
 HUNG_UP = "the connection was closed by the peer"
 HANDSHAKE_REFUSED = f"{ACCEPTS}, but is not a ringlog broker or has reached max_connections"
 

@@ -136,9 +136,17 @@ def test_unusable_external_settings_are_refused(settings, cause):
 
 
 def test_work_continues_across_a_broken_link(tmp_path):
+    run_in_sandbox("tests.cluster.broken_link_run", tmp_path)
+
+
+def test_connection_whose_packets_are_dropped_is_replaced(tmp_path):
+    run_in_sandbox("tests.cluster.lost_path_run", tmp_path)
+
+
+def run_in_sandbox(module, folder):
     if reason := sandbox.unavailable_reason():
         pytest.skip(reason)
-    words = sandbox.inside(sys.executable, "-m", "tests.cluster.broken_link_run", str(tmp_path))
+    words = sandbox.inside(sys.executable, "-m", module, str(folder))
     done = subprocess.run(
         words, cwd=ROOT, env=environment(), capture_output=True, text=True, check=False
     )

@@ -23,6 +23,7 @@ class FakeNetworkClient:
     def __init__(self, metadata: MetadataCache) -> None:
         self.metadata = metadata
         self.metadata_responses = 1
+        self.round_trip_ms = 0
         self.has_completions = False
         self.submitted: list[Request] = []
         self.refreshed: list[str] = []

@@ -234,6 +234,7 @@ class BrokerProcess(Process):
         me = BrokerInfo(
             self.number,
             f"b{self.number}:5555",
+            rack=self._settings.get("rack", ""),
             peer_endpoint=f"b{self.number}:5556",
             boot_id=f"boot-{self.number}-{self._starts}",
             directory_id=self.directory_id,

@@ -5,6 +5,7 @@ every member and in every run of a seed. After the fault phase, only poison reco
 and every record that can be acked is acked.
 """
 
+import dataclasses
 import random
 from binascii import crc32
 from collections.abc import Sequence
@@ -82,7 +83,7 @@ class GroupWorkload:
         }
         member = GroupMember(
             world.client(place),
-            self._config,
+            dataclasses.replace(self._config, client_rack=world.rack_of(place)),
             world.group_checker,
             rng,
             topics=topics,

@@ -41,6 +41,9 @@ DELAYED_MARKS_SEEDS: Final = range(2, 2**63, 3)
 
 NO_JOURNAL_SEEDS: Final = range(4, 2**63, 5)
 
+RACK_SEEDS: Final = range(10_000, 2**63, 7)
+"""The seeds in which each broker has a rack, and readers and group members name one of those."""
+
 OUTAGES: Final = ("link", "one-way-link", "one-way-broker", "all-links", "hung-disks")
 OUTAGE_SEEDS: Final = range(10, 2**63, 11)
 """The seeds that also hold one of the `OUTAGES` for a long time, if they have several brokers."""

@@ -210,11 +210,12 @@ class Reader:
         history: History,
         rng: random.Random,
         partitions: Sequence[TopicPartition],
+        rack: str = "",
     ) -> None:
         self._client = client
         self._history = history
         backoff = Backoff(client.config.retry_backoff_ms, client.config.retry_backoff_max_ms)
-        self.fetcher = Fetcher(LIMITS, reset="earliest", backoff=backoff, rng=rng)
+        self.fetcher = Fetcher(LIMITS, reset="earliest", backoff=backoff, rng=rng, rack=rack)
         self._agent = FetchAgent(client.as_client, self.fetcher, max_wait_ms=LIMITS.max_wait_ms)
         self._decoder = RecordDecoder(self.fetcher, self._agent.changed, None, None)
         self.records: dict[TopicPartition, dict[int, bytes]] = {p: {} for p in partitions}

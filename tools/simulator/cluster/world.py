@@ -60,7 +60,7 @@ from ringlog.tools.simulator.cluster.liveness import (
     replicas_of,
 )
 from ringlog.tools.simulator.cluster.network import Network
-from ringlog.tools.simulator.cluster.options import BAD_DISKS, Options, draw_options
+from ringlog.tools.simulator.cluster.options import BAD_DISKS, RACK_SEEDS, Options, draw_options
 from ringlog.tools.simulator.cluster.peer_network import PeerNetwork
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
@@ -222,8 +222,19 @@ class ClusterWorld:
             observer=self,
             rng=rng,
             speed=DiskSpeed(self.stream(f"disk {number}"), options.sync_us, options.marks_us),
-            settings={"journal_bytes": options.journal_bytes, **options.settings},
+            settings={
+                "journal_bytes": options.journal_bytes,
+                "rack": self._rack(number),
+                **options.settings,
+            },
         )
+
+    def _rack(self, number: int) -> str:
+        return f"rack{number}" if self.seed in RACK_SEEDS else ""
+
+    def rack_of(self, client: str) -> str:
+        """Return the `client_rack` of the consumer with this name, which may be empty."""
+        return self._rack(self.stream(f"rack {client}").randint(1, self.options.brokers))
 
     def client(self, name: str) -> ClientProcess:
         """Create a client process that has the addresses of all brokers."""
@@ -375,7 +386,9 @@ class ClusterWorld:
         for number in range(options.consumers):
             client = self.client(f"r{number + 1}")
             rng = self.stream(f"reader {number}")
-            self.readers.append(Reader(client, self.history, rng, self.partitions))
+            self.readers.append(
+                Reader(client, self.history, rng, self.partitions, self.rack_of(client.name))
+            )
         if options.group is not None:
             self.group_workload = GroupWorkload(self, options.group)
 
@@ -492,7 +505,9 @@ class ClusterWorld:
             for p in partitions
             if (committed_log := self.committed_log(p))
         }
-        reader = Reader(self.client("last"), self.history, self.stream("last"), partitions)
+        reader = Reader(
+            self.client("last"), self.history, self.stream("last"), partitions, self.rack_of("last")
+        )
         self._until(
             lambda: all(reader.position(p) >= end for p, end in ends.items()),
             RECOVERY_TIMEOUT_US,

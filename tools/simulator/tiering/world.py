@@ -128,7 +128,13 @@ class TieredWorld(ClusterWorld):
         if self.faults_ended:
             return
         client = self.client(f"r{number}")
-        reader = Reader(client, self.history, self.stream(client.name), self.partitions)
+        reader = Reader(
+            client,
+            self.history,
+            self.stream(client.name),
+            self.partitions,
+            self.rack_of(client.name),
+        )
         take = client.on_idle
         # After an error the reader starts over, which would count as going backwards.
         client.on_idle = lambda: not reader.errors and take()

@@ -95,7 +95,15 @@ class TransactionWorld(ClusterWorld):
         self.end_offset_poller = EndOffsetPoller(
             self.client("l1"), self.history, self.stream("looker"), self._written
         )
-        self.readers = [Reader(self.client("r1"), self.history, self.stream("r1"), self._written)]
+        self.readers = [
+            Reader(
+                self.client("r1"),
+                self.history,
+                self.stream("r1"),
+                self._written,
+                self.rack_of("r1"),
+            )
+        ]
 
     def start_light_load(self) -> None:
         """Start the worker that runs during an outage."""
@@ -159,7 +167,13 @@ class TransactionWorld(ClusterWorld):
                 for place in self._written
             )
 
-        last = Reader(self.client("last"), self.history, self.stream("last"), self._written)
+        last = Reader(
+            self.client("last"),
+            self.history,
+            self.stream("last"),
+            self._written,
+            self.rack_of("last"),
+        )
         self._until(
             lambda: not any(self._unfinished()) and has_read_all(),
             RECOVERY_TIMEOUT_US,

@@ -14,7 +14,7 @@ MIB = 1024 * 1024
 def test_the_defaults_become_the_limits_of_the_fetcher() -> None:
     config = ConsumerConfig()
     assert config.auto_offset_reset == "latest"
-    assert config.limits == FetchLimits(1, 500, 50 * MIB, MIB, 64 * MIB)
+    assert config.limits == FetchLimits(1, 500, 50 * MIB, MIB, 64 * MIB, grows_with_distance=True)
 
 
 @pytest.mark.parametrize(

@@ -56,6 +56,9 @@ class ListReader:
     def filter_by(self, _wanted, *, keeps_runs):
         assert not keeps_runs
 
+    def look_up_starts(self, _partitions):
+        pass
+
     def assign(self, _partitions: object) -> Operation[None]:
         yield from ()
 

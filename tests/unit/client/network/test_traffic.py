@@ -27,3 +27,13 @@ def test_reading_peer_is_not_silent_but_a_hung_or_dead_one_is() -> None:
     assert traffic.update(unheard, 0) == TransferState(is_leaving=True, unsent_bytes=9_000)
     for stood in (unheard._replace(since_sent_ms=20_000), unheard._replace(since_ack_ms=20_000)):
         assert traffic.update(stood, 20_000) == TransferState(unsent_bytes=9_000, silence_ms=20_000)
+
+
+def test_path_is_lost_only_if_repeated_retransmissions_get_no_ack_for_long():
+    def is_lost(**counters):
+        return Traffic().update(NOTHING._replace(**counters), 0).has_lost_path
+
+    assert is_lost(retransmits=3, since_ack_ms=4_000)
+    assert not is_lost(retransmits=0, since_ack_ms=60_000), "a frozen broker's window is closed"
+    assert not is_lost(retransmits=1, since_ack_ms=6_000), "an idle connection has lost a ping"
+    assert not is_lost(retransmits=3, since_ack_ms=1_500), "a burst of losses"
