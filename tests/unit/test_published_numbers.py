@@ -43,10 +43,14 @@ def test_error_codes_match_the_documented_errors() -> None:
 
 
 def test_api_keys_match_the_documented_messages() -> None:
-    pattern = r"^\| (\d+) \| [A-Z_]+[^|]*\| \[(\w+)\]\S+ \| \[(\w+)\]"
-    for number, request, response in rows("../internals/protocol.md", pattern):
+    pattern = r"^\| (\d+) \| ([A-Z_]+)[^|]*\| `?(\w*)`? \|$"
+    table = rows("../internals/protocol.md", pattern)
+    assert len(table) == len(APIS)
+    for number, name, response in table:
         api = APIS[ApiKey(int(number))]
-        assert (api.request.__name__, api.response.__name__) == (request, response)
+        stem = name.title().replace("_", "")
+        assert api.request.__name__ == f"{stem}Request"
+        assert api.response.__name__ == (response or f"{stem}Response")
 
 
 def test_group_settings_match_documented_defaults_and_limits() -> None:

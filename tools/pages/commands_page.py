@@ -15,7 +15,7 @@ _HEAD = """# Commands
 
 Errors are printed on standard error as one line that gives the cause and a suggested next step.
 An error in the arguments may be preceded by the usage text. Processes that a command starts are
-stopped when it exits.
+stopped when it exits. The guides and `--help` have examples.
 
 | exit code | meaning |
 |---|---|
@@ -49,7 +49,7 @@ def commands_page() -> str:
         if words in _LEFT_TO_HELP:
             summary = command.get_short_help_str(limit=100)
             lines += ["", f"## {words}", "", f"{summary} See `{words} --help`."]
-        elif not words.startswith(_LEFT_TO_HELP):
+        elif not (words.startswith(_LEFT_TO_HELP) or _only_names_subcommands(command)):
             options = [one for one in _options(command) if _row(one) not in connection]
             elsewhere = _described_elsewhere(words, options, tables) | {json_row: "For JSON"}
             tables[words] = [row for row in map(_row, options) if row not in elsewhere]
@@ -68,6 +68,11 @@ def each_command(command: click.Command, words: str) -> Iterator[tuple[str, clic
             yield from each_command(found, f"{words} {name}")
 
 
+def _only_names_subcommands(command: click.Command) -> bool:
+    is_one_line = "\n" not in (command.help or "").strip()
+    return isinstance(command, click.Group) and is_one_line and not command.params
+
+
 def _description(words: str, command: click.Command) -> list[str]:
     arguments = [
         (parameter.name or "").upper() + ("..." if parameter.nargs < 0 else "")
@@ -76,6 +81,7 @@ def _description(words: str, command: click.Command) -> list[str]:
     ]
     # Remove click's "do not rewrap" marker.
     text = inspect.cleandoc(command.help or "").replace("\b\n", "")
+    text = "\n\n".join(part for part in text.split("\n\n") if not part.startswith("Example:"))
     return ["", f"## {' '.join([words, *arguments])}", "", text]
 
 

@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+from types import ModuleType
 
 from ringlog.client.protocol import (
     cluster,
@@ -72,57 +73,114 @@ correlation id. The final response still comes within `max_wait_ms`. Brokers bef
 - A client that adds a partition again must ignore its results in responses to earlier requests.
 """
 
+_APIS = """## APIs
+
+An API has only version 0, unless the table gives a range. Its bodies are named after it, as in
+`CreateTopicRequest` and `CreateTopicResponse`, unless the table names another response.
+
+| key | api | response |
+|---|---|---|"""
+
+_BODIES = """
+## Bodies
+
+Many bodies begin with the same three fields:
+
+- The *partition fields* are `topic: str`, `topic_uuid: bytes` and `partition: int`.
+- The *member fields* are `group_id: str`, `member_id: str` and `member_epoch: int`."""
+
+_COMMON_FIELDS = {
+    "partition": ["topic: str", "topic_uuid: bytes", "partition: int"],
+    "member": ["group_id: str", "member_id: str", "member_epoch: int"],
+}
+
+_CLUSTER_BODIES = """
+## Bodies for managing a cluster
+
+Producers and consumers need none of these. Their classes in
+[client/protocol](../../client/protocol) explain the fields, and also define the bodies for mirrors,
+users, backups, scheduling and compaction.
+"""
+
+_BETWEEN_BROKERS = (
+    transactions.Participant,
+    transactions.JoinTransactionRequest,
+    transactions.CheckTransactionRequest,
+    transactions.TransactionStatus,
+    transactions.WriteMarkerRequest,
+    transactions.PauseCommitsRequest,
+    transactions.PauseCommitsResponse,
+)
+_RETURNED_BY_ADMIN = (replicas.DigestReplicaResponse, replicas.ForceReplicaResponse)
+"""These are public types, which no other page describes."""
+
 
 def protocol_page() -> str:
     """Return the page as Markdown."""
-    classes = _classes()
-    lines = [_HEAD, "## APIs", "", "An API has only version 0, unless the table gives a range.", ""]
-    lines += ["| key | api | request | response |", "|---|---|---|---|"]
+    lines = [_HEAD, _APIS]
     for key, api in messages.APIS.items():
         versions = f" ({api.min_version} to {api.max_version})" if api.max_version else ""
-        names = f"[{api.request.__name__}](#bodies) | [{api.response.__name__}](#bodies)"
-        lines.append(f"| {int(key)} | {key.name}{versions} | {names} |")
-    lines += ["", "## Bodies"]
-    for name, node in classes.items():
-        if name not in {"Message", "Api"}:
-            lines += ["", *_body(node)]
+        usual = api.request.__name__.removesuffix("Request") + "Response"
+        response = "" if api.response.__name__ == usual else f"`{api.response.__name__}`"
+        lines.append(f"| {int(key)} | {key.name}{versions} | {response} |")
+
+    for_clients = _classes(messages, groups, group_admin, transactions)
+    for_clusters = _classes(cluster, relay, health, replicas)
+    for cls in _BETWEEN_BROKERS:
+        for_clusters[cls.__name__] = for_clients.pop(cls.__name__)
+    for result in _RETURNED_BY_ADMIN:
+        for_clients[result.__name__] = for_clusters.pop(result.__name__)
+
+    lines.append(_BODIES)
+    for node in for_clients.values():
+        lines += ["", *_body(node)]
+    lines.append(_CLUSTER_BODIES)
+    for name, node in for_clusters.items():
+        layout = ", ".join(_declaration(field) for field, _ in _fields(node))
+        lines.append(f"- `{name}({layout})`")
     return "\n".join(lines) + "\n"
 
 
-def _classes() -> dict[str, ast.ClassDef]:
+def _classes(*modules: ModuleType) -> dict[str, ast.ClassDef]:
     return {
         node.name: node
-        for module in (
-            messages,
-            cluster,
-            relay,
-            health,
-            replicas,
-            groups,
-            group_admin,
-            transactions,
-        )
+        for module in modules
         for node in ast.parse(inspect.getsource(module)).body
-        if isinstance(node, ast.ClassDef)
+        if isinstance(node, ast.ClassDef) and node.name not in {"Message", "Api"}
     }
+
+
+def _fields(node: ast.ClassDef) -> list[tuple[ast.AnnAssign, str]]:
+    """Return each field of a message class with its docstring."""
+    return [
+        (member, _text(follows))
+        for member, follows in zip(node.body, [*node.body[1:], None], strict=True)
+        if isinstance(member, ast.AnnAssign)
+    ]
+
+
+def _declaration(field: ast.AnnAssign) -> str:
+    return ast.unparse(field).replace("Int64", "int")
 
 
 def _body(node: ast.ClassDef) -> list[str]:
     """Render a message class as a heading, its docstring and a table of its fields."""
     docstring = " ".join((ast.get_docstring(node) or "").split())
     lines = [f"### {node.name}", "", docstring]
-    fields = [(index, member) for index, member in enumerate(node.body)
-              if isinstance(member, ast.AnnAssign)]  # fmt: skip
-    if fields:
-        lines += ["", "| # | field | type | default | meaning |", "|---|---|---|---|---|"]
-    for position, (index, field) in enumerate(fields):
-        follows = node.body[index + 1] if index + 1 < len(node.body) else None
+    fields = _fields(node)
+    rows = []
+    for position, (field, meaning) in enumerate(fields):
         default = f"`{ast.unparse(field.value)}`" if field.value else ""
         kind = ast.unparse(field.annotation).replace("|", r"\|").replace("Int64", "int")
-        lines.append(
-            f"| {position} | `{ast.unparse(field.target)}` | `{kind}` | {default} | "
-            f"{_text(follows)} |"
-        )
+        name = ast.unparse(field.target)
+        rows.append(f"| {position} | `{name}` | `{kind}` | {default} | {meaning} |")
+    for name, common in _COMMON_FIELDS.items():
+        first = fields[: len(common)]
+        if [_declaration(field) for field, meaning in first if not meaning] == common:
+            del rows[: len(common)]
+            lines.append(f"Begins with the [{name} fields](#bodies).")
+    if rows:
+        lines += ["", "| # | field | type | default | meaning |", "|---|---|---|---|---|", *rows]
     return lines
 
 
