@@ -105,6 +105,13 @@ def _reading(key: str) -> Iterator[None]:
             raise Unreadable(cause, path=key, hint=formats.SKIP_HINT) from None
 
 
+def _disappeared(number: int) -> StoreFailed:
+    return StoreFailed(
+        f"checkpoint {number} has disappeared from the store",
+        hint="check that the store is mounted, and try again",
+    )
+
+
 class Archive:
     """The objects of one cluster. Methods block, and raise StoreFailed."""
 
@@ -178,10 +185,12 @@ class Archive:
             found = self.checkpoint(checkpoint.number)
             if (found.writer, found.time_ms) == (checkpoint.writer, checkpoint.time_ms):
                 return
-        raise StoreFailed(
-            f"checkpoint {checkpoint.number} has disappeared from the store",
-            hint="check that the store is mounted, and try again",
-        )
+        raise _disappeared(checkpoint.number)
+
+    def check_exists(self, number: int) -> None:
+        """Raise StoreFailed unless the store still has a checkpoint, which may be corrupt."""
+        if not self.has_checkpoint(number):
+            raise _disappeared(number)
 
     def check(self, key: str) -> None:
         """Read an object in little memory. Raises DamagedState if it is missing or corrupt."""
@@ -218,11 +227,21 @@ class Archive:
 
     def add_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Write a checkpoint, unless its number is taken."""
-        key = self.checkpoint_key(checkpoint.number)
-        self.create(key, formats.encode_checkpoint(key, checkpoint))
-        if checkpoint.has_spare:
-            key = self.spare_key(checkpoint.number)
+        for key in self._keys_of(checkpoint):
             self.create(key, formats.encode_checkpoint(key, checkpoint))
+
+    def read_back(self, checkpoint: Checkpoint) -> None:
+        """Raise StoreFailed unless the store has every copy of a new checkpoint."""
+        for key in self._keys_of(checkpoint):
+            with suppress(DamagedState):
+                if bytes(self.read(key)) == formats.encode_checkpoint(key, checkpoint):
+                    continue
+            raise _disappeared(checkpoint.number)
+
+    def _keys_of(self, checkpoint: Checkpoint) -> Iterator[str]:
+        yield self.checkpoint_key(checkpoint.number)
+        if checkpoint.has_spare:
+            yield self.spare_key(checkpoint.number)
 
     def pack(self, topic_uuid: bytes, span: Span, index: int) -> Pack:
         """Read a pack, or what is left of it. A page in place of a span is a damaged one."""

@@ -44,3 +44,5 @@ class BackupRecord(msgspec.Struct, frozen=True):
     """Where the controllers' data directories were, by their UUIDs. Since 0.8.0."""
     may_be_clone: bool = False
     """Whether one of those has been copied since, and nobody has claimed the store."""
+    anchor: tuple[int, int] = (0, 0)
+    """The number and time of the last checkpoint whose copies were all read back. Since 0.8.0."""

@@ -24,6 +24,7 @@ from ringlog.broker.backup.continuity import (
     WrongStore,
     check_store,
     check_writers,
+    find_anchor,
     is_foreign,
     with_writer,
 )
@@ -91,6 +92,7 @@ class BackupAgent:
         self._writer_id = self._threads.unique_id()
         self._record: BackupRecord | None = None
         self._last = Checkpoint()
+        self._anchor = Checkpoint()
         self._reset_ticket = 0
         self._claim_ticket = 0
         self._renew_ticket = 0
@@ -224,7 +226,7 @@ class BackupAgent:
         assert self._writer is not None
         assert self._record is not None
         previous = self._record.checkpoint
-        self._writer.begin_round(previous + 1, self._last)
+        self._writer.begin_round(previous + 1, self._anchor)
         if is_reset or self._state.renew_ticket > self._renew_ticket:
             self._renew_ticket = self._state.renew_ticket
             self._renew_before = previous + 1
@@ -234,17 +236,21 @@ class BackupAgent:
         checkpoint = work.run(self._renew_before)
         self._pause()
         self._archive.add_checkpoint(checkpoint)
-        # If a share was unmounted during the round, the checkpoint is on the local disk.
-        # Then the previous one is missing or, once the share is back, the new one. Their numbers
-        # prove nothing, because the mount point may have attempts from earlier unmounts.
+        # If a share was unmounted during the round, a copy may be on the local disk.
+        # Then the anchor is missing or, once the share is back, that copy.
         self._writer.check_mounted()
-        if previous != self._last.number and not self._archive.has_checkpoint(previous):
-            raise StoreFailed(f"checkpoint {previous} has disappeared from the store")
-        self._archive.check_mounted(checkpoint)
+        if previous != self._anchor.number:
+            self._archive.check_exists(previous)
+        self._archive.read_back(checkpoint)
         self._remember(
-            replace(self._record, checkpoint=checkpoint.number, complete_ms=checkpoint.complete_ms)
+            replace(
+                self._record,
+                checkpoint=checkpoint.number,
+                complete_ms=checkpoint.complete_ms,
+                anchor=(checkpoint.number, checkpoint.time_ms),
+            )
         )
-        self._last = checkpoint
+        self._last = self._anchor = checkpoint
         failures = work.publish(checkpoint)
         self._state.sharing = self._sharing()
         if is_reset or is_claim or work.has_forked:
@@ -291,6 +297,7 @@ class BackupAgent:
             self._state.damage = {}
         else:
             self._check_store(record, numbers, newest)
+        anchor = self._checked_anchor(record, numbers, newest)
         self._archive.probe()
         if is_claim or (is_reset and not numbers and not self._archive.has_histories()):
             record = replace(record, places={}, may_be_clone=False)
@@ -303,7 +310,8 @@ class BackupAgent:
         prefix = CLONE_PREFIX if record.may_be_clone else ""
         self._writer_id = prefix + self._writer_id.removeprefix(CLONE_PREFIX)
         record = with_writer(record, max(numbers, default=0), newest, self._writer_id)
-        self._remember(record)
+        self._remember(replace(record, anchor=(anchor.number, anchor.time_ms)))
+        self._anchor = anchor
         self._last = newest
         self._continue_time_of(newest)
         source = Source(self._client)
@@ -314,6 +322,17 @@ class BackupAgent:
         self._writer.check_controller = lambda: self._remember(self._record or record)
         status = self._state.status
         self._report(() if status.stopped_ms else status.problems)
+
+    def _checked_anchor(
+        self, record: BackupRecord, numbers: Sequence[int], newest: Checkpoint
+    ) -> Checkpoint:
+        anchor = find_anchor(record, self._archive, newest)
+        # What was read before the anchor may have come from the mount point.
+        if newest is not anchor:
+            self._archive.check_mounted(newest)
+        if numbers and numbers[-1] != newest.number:
+            self._archive.check_exists(numbers[-1])
+        return anchor
 
     def _check_store(
         self, record: BackupRecord, numbers: Sequence[int], newest: Checkpoint

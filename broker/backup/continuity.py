@@ -12,8 +12,10 @@ from itertools import takewhile
 from msgspec.structs import replace
 
 from ringlog.client.errors import RinglogError
+from ringlog.copying.archive import Archive
 from ringlog.copying.formats import Checkpoint
 from ringlog.registry.backup_record import BackupRecord
+from ringlog.storage.errors import DamagedState
 
 EARLIER_WRITERS = 8
 """A deposed controller may still finish a checkpoint, so its id is remembered for a while."""
@@ -43,7 +45,31 @@ def check_store(record: BackupRecord, numbers: Sequence[int], newest: Checkpoint
         why = f"the store lacks checkpoint {record.checkpoint}, which this cluster wrote"
     else:
         return
-    raise WrongStore(
+    raise _stopped(why)
+
+
+def find_anchor(record: BackupRecord, archive: Archive, newest: Checkpoint) -> Checkpoint:
+    """Return the checkpoint whose presence proves that the store is mounted, or raise WrongStore.
+
+    The mount point of a share keeps what failed rounds wrote while it was unmounted. That may be
+    another attempt at a number, or one of the two copies of the store's `newest` checkpoint. It
+    never has a checkpoint whose copies were both read back from the store.
+    """
+    number, time_ms = record.anchor
+    if not number or not newest.writer:
+        return newest  # after a reset, or a controller of an earlier release
+    try:
+        anchor = newest if newest.number == number else archive.checkpoint(number)
+        if anchor.time_ms == time_ms:
+            return anchor
+    except DamagedState:
+        if archive.has_checkpoint(number):
+            return newest  # both copies are corrupt, which must not stop the backup
+    raise _stopped(f"the store lacks checkpoint {number}, which this cluster wrote")
+
+
+def _stopped(why: str) -> WrongStore:
+    return WrongStore(
         f"the backup has stopped: {why}",
         hint="if this is a clone of a cluster, give it a store of its own; otherwise mount the "
         "right store or correct object_store; to start anew in this one, run ringlog backup reset",

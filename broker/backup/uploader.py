@@ -68,11 +68,11 @@ class Writer:
         self.archive = archive
         self._rng = rng
         self._threads = threads
-        self._last = Checkpoint()
+        self._anchor = Checkpoint()
 
-    def begin_round(self, number: int, last: Checkpoint) -> None:
-        """Prepare the uploads for the checkpoint with this number, which follows `last`."""
-        self._last = last
+    def begin_round(self, number: int, anchor: Checkpoint) -> None:
+        """Prepare the uploads for the checkpoint with this number. See `find_anchor`."""
+        self._anchor = anchor
         self.number = number
         self.packs = PackQueue(self.archive, self._threads, self.check_mounted)
 
@@ -82,8 +82,8 @@ class Writer:
         The mount point takes writes and returns them, so reading back alone proves nothing. If the
         share is mounted again before this check, the read-back fails instead.
         """
-        if self._last.number:
-            self.archive.check_mounted(self._last)
+        if self._anchor.number:
+            self.archive.check_mounted(self._anchor)
 
     def finish_round(self) -> int:
         """Wait for the uploads, and return the ticket up to which all packs are stored."""

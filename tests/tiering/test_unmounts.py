@@ -108,6 +108,31 @@ def test_unmounts_during_two_consecutive_checkpoints_do_not_stop_the_backup(site
         assert not site.now(broker)["problems"]
 
 
+@pytest.mark.parametrize("left", [{"checkpoints"}, {"spares"}, {"checkpoints", "spares"}])
+def test_a_mount_point_with_copies_of_a_checkpoint_is_not_taken_for_the_store(site, left):
+    mount_point, write, to_come = site.folder / "mount point", ObjectFolder.create, set(left)
+
+    def divert(store, key, data):
+        if (folder := key.split("/")[1]) in to_come:
+            to_come.remove(folder)
+            store = ObjectFolder(str(mount_point))
+        return write(store, key, data)
+
+    with start(site) as broker, pytest.MonkeyPatch.context() as patch:
+        site.now(broker)
+        patch.setattr(ObjectFolder, "create", divert)
+        site.now(broker)
+        assert not to_come
+    share = site.store.rename(site.folder / "share")
+    mount_point.rename(site.store)
+    with start(site) as broker:
+        until(lambda: ask(broker.address).stopped_ms)
+    site.store.rename(mount_point)
+    share.rename(site.store)
+    with start(site) as broker:
+        assert not site.now(broker)["problems"]
+
+
 def test_packs_without_their_catalogue_let_no_segment_go(site):
     with start(site) as broker:
         create(broker, partitions=1, local_retention_bytes=50_000)
