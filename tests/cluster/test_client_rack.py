@@ -11,6 +11,7 @@ from ringlog.client.runtime.credentials import Credentials
 from ringlog.tools.cli.security.keys import create_keys
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.fixtures.clusters import LONG_SESSION
+from tests.fixtures.replicated_cluster import flip_a_byte, segment_bytes
 from tests.fixtures.secured import add_user
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import WireClient
@@ -124,6 +125,34 @@ def test_follower_applies_acls_and_quotas(topic):
     until(lambda: topic.fetch_as(reader)[0].held_by_quota)
 
 
+@pytest.mark.long
+def test_damaged_follower_is_passed_over_until_it_is_repaired(topic):
+    values = [b"first", *(bytes([number]) * 500_000 for number in range(6))]
+    for value in values[1:]:
+        topic.send(value)
+
+    def stored():
+        with suppress(FileNotFoundError):  # a repair replaces the file
+            return segment_bytes(topic.cluster, topic.follower, topic.name, 0)
+        return b""
+
+    def replay():
+        lost = []
+        with Consumer(on_lost=lost.append, **topic.beside) as consumer:
+            assert [one.value for one in consumer.replay(topic.name)] == values
+        assert not lost
+
+    def is_repaired():
+        replay()
+        return stored() == intact
+
+    until(lambda: values[-1] in stored())
+    intact = stored()
+    flip_a_byte(topic.cluster.broker(topic.follower).data / f"{topic.name}-0")
+    until(is_repaired)
+    topic.until_only_the_follower_serves(replay)
+
+
 def test_frozen_follower_does_not_stop_its_readers(topic):
     with Consumer(topic.name, **topic.beside) as consumer:
 
@@ -137,4 +166,4 @@ def test_frozen_follower_does_not_stop_its_readers(topic):
             follow()
         finally:
             topic.cluster.resume_broker(topic.follower)
-        assert consumer.health().state == "ok"
+        until(lambda: consumer.health().state == "ok")

@@ -28,7 +28,7 @@ from tests.compat import sample_data
 from tests.fixtures import clients, gaps, processes
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
-from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
+from tests.fixtures.replicated_cluster import make_topic, transfer_leadership, wait_until_in_sync
 from tests.fixtures.waiting import until
 from tests.journal import test_real_files as journal_files
 from tests.kafka import clients as kafka
@@ -149,6 +149,36 @@ def test_work_queue_when_one_side_has_no_fetch_of_ranges(old_side, release, tmp_
         subprocess.run([*python(client_root, POOL), broker.address], check=True)
     finally:
         broker.stop()
+
+
+@pytest.mark.parametrize("release", ["0.7.0"], indirect=True)
+def test_reader_with_a_rack_in_a_mixed_cluster(release, zookeeper, tmp_path, caplog):
+    """An old follower sends its readers to the leader, and a new one serves under an old leader."""
+    caplog.set_level("INFO", "ringlog.client")
+    programs = {n: python(release if n == 3 else ROOT, RUN_CLI) for n in (1, 2, 3)}
+    cluster = LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=programs)
+    for broker in cluster.brokers:
+        broker.settings = {**LONG_SESSION, "RINGLOG_RACK": f"r{broker.place.broker_id}"}
+    sent = []
+
+    def is_refused(leader, follower):
+        transfer_leadership(cluster, "t", 0, leader)
+        caplog.clear()
+        settings = {"bootstrap_servers": cluster.addresses, "client_rack": f"r{follower}"}
+        with Consumer("t", **settings) as reader:
+            for _ in range(3):
+                sent.append(b"%d" % len(sent))
+                producer.send_and_wait("t", sent[-1], timeout=60)
+                assert [one.value for one in until(lambda: reader.poll(0.1))] == sent[-1:]
+            assert [one.value for one in reader.replay("t")] == sent
+        assert "no running broker is in client_rack" not in caplog.text
+        return f"from its leader instead of broker {follower}" in caplog.text
+
+    with cluster, BatchProducer(cluster.addresses) as producer:
+        wait_for_brokers(cluster)
+        make_topic(cluster, "t")
+        until(lambda: is_refused(leader=1, follower=3))
+        until(lambda: not is_refused(leader=3, follower=1))
 
 
 def wait_until(condition, what):
