@@ -205,6 +205,14 @@ def test_voter_that_is_stranded_in_a_higher_term_gets_an_election():
     assert bench["a"].raft.term >= 2
 
 
+def test_removed_replica_in_a_higher_term_gets_no_election():
+    bench = led()
+    for voter in "ab":
+        raft = bench[voter].raft
+        assert not ask(bench, voter, term=9, trial=True, candidate="removed").granted
+        assert (raft.term, raft.leader) == (1, "a")
+
+
 def test_thesis_4_2_3_transfer_gets_votes_despite_a_live_leader() -> None:
     bench = led()
     assert granted(bench, "b", term=2, last_term=1, end=(2, 1), transfer=True)

@@ -60,6 +60,24 @@ def test_error_of_a_follower_only_leads_to_the_leader(kind):
     assert reader.asks(MAX_AVOIDED_MS) == FOLLOWER
 
 
+@pytest.mark.parametrize("error", [errors.DeadlineExceeded("no"), errors.InvalidRequest("no")])
+def test_failed_request_to_a_follower_goes_to_the_leader(error):
+    reader = Reader()
+    assert reader.asks() == FOLLOWER
+    reader.fetcher.on_response(reader.request, Response(None, error=error), reader.now_ms)
+    assert reader.asks() == LEADER
+    assert reader.fetcher.take_error() is None
+
+
+def test_reader_that_is_ahead_of_the_follower_waits_at_its_position():
+    reader = Reader()
+    assert reader.asks() == FOLLOWER
+    reader.answer(end=7)
+    assert reader.asks() == FOLLOWER
+    assert reader.request.body.partitions[0].offset == 10
+    assert (reader.fetcher.lost, reader.state.has_backlog) == ([], False)
+
+
 def test_offsets_are_looked_up_at_the_leader():
     reader = Reader()
     reader.fetcher.seek_to_target(reader.state, m.LATEST)
