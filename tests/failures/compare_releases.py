@@ -1,11 +1,14 @@
 """Compare the failure policies of releases, in generated scenarios on virtual time.
 
-    python -m tests.failures.compare_releases run OUTCOMES.csv [PATTERN]
+    python -m tests.failures.compare_releases run OUTCOMES.csv [PATTERN [SEED]]
     python -m tests.failures.compare_releases compare NEW.csv OLD.csv...
 
 For an earlier release, copy `tests/failures` into its checkout, and use `run` there. `compare`
 prints each scenario in which the first file is clearly worse than one of the others.
 `outcomes.csv` is the output of `run` for this release, and `test_frozen.py` checks it.
+
+A `SEED` changes the jitter of the broker's backoffs. That alone can move a few dead letters, so run
+both releases with several seeds before you take a small difference for a regression.
 """
 
 import asyncio
@@ -167,8 +170,10 @@ class Trial(World):
             self.dead = [json.loads(one.value)["number"] for one in letters]
 
 
-def outcome_of(fault, error, form, settings, keys):
+def outcome_of(fault, error, form, settings, keys, seed=None):
     loop = VirtualLoop(group_broker(1)[0], random.Random(1))
+    if seed is not None:
+        loop.bench.context.rng.seed(seed)
     loop.delays_ms = (5,)
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(loop):
         loop.install(patch)
@@ -178,13 +183,13 @@ def outcome_of(fault, error, form, settings, keys):
         return loop.run_until_complete(trial.outcome(SETTINGS[settings]))
 
 
-def run(path, pattern=""):
+def run(path, pattern="", seed=None):
     logging.disable()
     with Path(path).open("w", buffering=1) as file:
         writer = csv.writer(file, lineterminator="\n")
         chosen = (one for one in scenarios() if re.search(pattern, name_of(one)))
         for index, scenario in enumerate(chosen):
-            outcome = outcome_of(*scenario)
+            outcome = outcome_of(*scenario, seed)
             if not index:
                 writer.writerow(["scenario", *outcome])
             writer.writerow([name_of(scenario), *outcome.values()])
