@@ -2,12 +2,14 @@
 
 import asyncio
 from contextlib import suppress
+from itertools import product
 
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, RejectRecord
-from tests.failures.test_long_outages import BOTH_FORMS, SCALED, WAITS, outcome
+from tests.failures.test_long_outages import SCALED, WAITS, outcome
 from tests.failures.test_scenarios import always, down, either, http
+from tests.failures.variants import BATCHES_IN_GATE, RUN_IN_GATE, long
 from tests.failures.world import FORMS, Scenario, World, virtual_loop
 from tests.features.test_pause_after_failures import running
 from tests.fixtures.waiting import until
@@ -16,6 +18,7 @@ from tests.unit.broker.groups.group_broker import GROUP, TOPIC
 RUN = 3_000
 GOOD = 100
 DEAD_HOST = always(range(RUN), ConnectionError)
+GATE_FORMS = {("run", "ordered"), ("batches", "ordered"), ("worker", "shared")}
 
 
 class UntilGoodPass(World):
@@ -36,8 +39,10 @@ def behind_a_run(error=DEAD_HOST, length=RUN, good=GOOD, **fields):
     return Scenario(length + good, error, first_key_count=length, **fields)
 
 
-@pytest.mark.parametrize("mode", ["ordered", "shared"])
-@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize(
+    ("form", "mode"),
+    [one if one in GATE_FORMS else long(*one) for one in product(FORMS, ("ordered", "shared"))],
+)
 def test_healthy_keys_pass_a_dead_host(form, mode):
     world = outcome(behind_a_run(), form, mode, UntilGoodPass)
     assert (len(world.stored), world.out_of_order, world.changed_inputs) == (GOOD, [], 0)
@@ -46,7 +51,12 @@ def test_healthy_keys_pass_a_dead_host(form, mode):
 
 @pytest.mark.parametrize(
     "fields",
-    [{"keys": 0}, {"keys": 1}, {"concurrency": 4}, {"good": 1_200, "keys": 300, "patience_s": 35}],
+    [
+        {"keys": 0},
+        long({"keys": 1}),
+        {"concurrency": 4},
+        long({"good": 1_200, "keys": 300, "patience_s": 35}),
+    ],
     ids=str,
 )
 def test_other_keys_and_handlers(fields):
@@ -54,8 +64,8 @@ def test_other_keys_and_handlers(fields):
     assert (len(world.stored), world.out_of_order) == (fields.get("good", GOOD), [])
 
 
-@BOTH_FORMS
-@pytest.mark.parametrize("mode", ["ordered", "shared"])
+@RUN_IN_GATE
+@pytest.mark.parametrize("mode", ["ordered", long("shared")])
 def test_their_success_costs_a_tenant_that_is_down_nothing(form, mode):
     scenario = behind_a_run(down(30, http(404), only=range(RUN)), patience_s=60)
     world = outcome(scenario, form, mode)
@@ -64,7 +74,7 @@ def test_their_success_costs_a_tenant_that_is_down_nothing(form, mode):
     assert mode == "shared" or world.out_of_order == []
 
 
-@BOTH_FORMS
+@RUN_IN_GATE
 def test_a_backlog_keeps_its_order_through_renewed_pauses(form):
     world = outcome(Scenario(RUN, down(45), keys=10, settings=SCALED), form)
     assert (world.dead, world.out_of_order, len(world.stored)) == ([], [], RUN)
@@ -88,7 +98,7 @@ def test_a_far_probe_that_outlasts_the_pause_blames_no_record():
     assert len(pauses) == 1, "the pause was renewed, and never ended"
 
 
-@BOTH_FORMS
+@BATCHES_IN_GATE
 def test_a_key_whose_far_probe_failed_is_tried_again(form):
     scenario = behind_a_run(either(DEAD_HOST, down(30)), keys=2, patience_s=60)
     world = outcome(scenario, form, kind=UntilGoodPass)
@@ -96,7 +106,7 @@ def test_a_key_whose_far_probe_failed_is_tried_again(form):
     assert world.out_of_order == []
 
 
-@BOTH_FORMS
+@BATCHES_IN_GATE
 def test_a_far_probe_does_not_delay_the_end_of_an_outage(form):
     world = outcome(behind_a_run(down(10)), form)
     assert world.stored[0] >= RUN
@@ -105,7 +115,7 @@ def test_a_far_probe_does_not_delay_the_end_of_an_outage(form):
     assert (world.dead, world.out_of_order) == ([], [])
 
 
-@BOTH_FORMS
+@BATCHES_IN_GATE
 def test_a_rate_limit_gets_no_far_probes(form):
     world = outcome(behind_a_run(down(40, http(429)), patience_s=60), form)
     assert max(world.failures) < RUN
@@ -140,14 +150,12 @@ def test_a_broken_member_gives_its_far_leases_to_one_that_joins():
     ("settings", "remedy", "error"),
     [
         ({}, {"max_pause_ms": 1_000}, ConnectionError),
-        ({"group_mode": "shared"}, {"max_pause_ms": 1_000}, ConnectionError),
-        ({}, {}, RejectRecord),
+        long({"group_mode": "shared"}, {"max_pause_ms": 1_000}, ConnectionError),
+        long({}, {}, RejectRecord),
     ],
     ids=["limit", "shared", "reject"],
 )
-@pytest.mark.parametrize(
-    ("length", "size"), [(600, 30_000), pytest.param(12_000, 0, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize(("length", "size"), [(600, 30_000), long(12_000, 0)])
 def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, error, length, size):
     def handler(raised):
         def deliver(record):
@@ -178,7 +186,7 @@ def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, err
         until(lambda: admin.count_dead_letters("t", GROUP) == length)
 
 
-@pytest.mark.parametrize("form", ["worker", "worker batches"])
+@pytest.mark.parametrize("form", [long("worker"), "worker batches"])
 @pytest.mark.parametrize(
     ("remedy", "error"),
     [({"max_pause_ms": 1_000}, http(503)), ({"retry_order": "key"}, RejectRecord)],

@@ -9,12 +9,11 @@ import pytest
 from ringlog.client import AsyncConsumer
 from ringlog.storage.records.codec import encode_batch
 from tests.failures.test_order_under_faults import crash
+from tests.failures.variants import long
 from tests.failures.world import virtual_loop
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC
 
 BUSY, QUICK, ALSO_BUSY = range(3)
-
-pytestmark = pytest.mark.parametrize("order", ["continue", "key"])
 
 
 class Service:
@@ -61,6 +60,7 @@ def service(order):
         yield Service(loop, order)
 
 
+@pytest.mark.parametrize("order", ["continue", "key"])
 def test_a_partition_that_waits_for_an_inherited_retry_goes_on(service):
     async def story():
         service.send(BUSY, 1_000)
@@ -77,6 +77,7 @@ def test_a_partition_that_waits_for_an_inherited_retry_goes_on(service):
     assert service.handled[QUICK] == list(range(50))
 
 
+@pytest.mark.parametrize("order", ["continue", long("key")])
 def test_isolation_does_not_wait_for_the_backlog_of_another_busy_key(service):
     async def story():
         service.send(BUSY, 1_000)

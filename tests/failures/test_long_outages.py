@@ -14,12 +14,12 @@ from ringlog.client import InvalidArgument
 from ringlog.client.group.config import MAX_PAUSE_MS
 from ringlog.client.group.failures.causes import Cause, cause_of, diagnose
 from tests.failures.test_scenarios import Declined, always, down, http, refused
+from tests.failures.variants import BOTH_FORMS, RUN_IN_GATE, long
 from tests.failures.world import Scenario, World, virtual_loop, worker_settings
 
 WAITS = {"pause_on_outage": True}
 SCALED = WAITS | {"max_pause_ms": type(MAX_PAUSE_MS)(10_000)}
 """As if the default were 10 s, because each simulated minute costs CPU time."""
-BOTH_FORMS = pytest.mark.parametrize("form", ["async run", "async batches"])
 
 
 def outcome(scenario, form, mode="ordered", kind=World):
@@ -120,7 +120,7 @@ def test_a_test_with_a_tiny_backoff_ends_in_moments(form, status, count):
 
 
 @BOTH_FORMS
-@pytest.mark.parametrize(("status", "count"), [(503, 1), (429, 2), (404, 3), (422, 11)])
+@pytest.mark.parametrize(("status", "count"), [(503, 1), long(429, 2), (404, 3), long(422, 11)])
 def test_pause_on_outage_outranks_a_short_backoff(form, status, count, caplog):
     scenario = Scenario(count, down(20, http(status)), settings=WAITS | {"retry_backoff_ms": 20})
     assert outcome(scenario, form).dead == []
@@ -129,7 +129,7 @@ def test_pause_on_outage_outranks_a_short_backoff(form, status, count, caplog):
     assert all("max_pause_ms in a test" in one for one in pauses)
 
 
-@BOTH_FORMS
+@RUN_IN_GATE
 def test_a_deploy_at_the_last_three_records_costs_none(form):
     deploy = down(120, http(404), since_s=1)
     scenario = Scenario(20, deploy, sent_at_s=lambda at: 0 if at < 17 else 2, settings=WAITS)

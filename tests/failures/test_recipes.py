@@ -8,8 +8,9 @@ import pytest
 
 from ringlog.client import Admin, Consumer
 from tests.failures.test_far_probes import GOOD, UntilGoodPass, behind_a_run
-from tests.failures.test_long_outages import BOTH_FORMS, outcome
+from tests.failures.test_long_outages import outcome
 from tests.failures.test_scenarios import Declined, always, down, either, http, refused
+from tests.failures.variants import BATCHES_IN_GATE, BOTH_FORMS, RUN_IN_GATE, long
 from tests.failures.world import Scenario
 from tests.fixtures.clients import make_topic
 from tests.repo.source_tree import ROOT
@@ -26,8 +27,8 @@ def settings_of(recipe):
 DATABASE, HOSTS, MUST_END = map(settings_of, RECIPES)
 
 
-@BOTH_FORMS
-@pytest.mark.parametrize("only", [None, range(0, 60, 5)], ids=["all", "a fifth"])
+@RUN_IN_GATE
+@pytest.mark.parametrize("only", [None, long(range(0, 60, 5))], ids=["all", "a fifth"])
 def test_a_database_outage_costs_no_record_and_no_order(form, only):
     scenario = Scenario(60, down(360, refused, only=only), 7, settings=DATABASE, patience_s=420)
     world = outcome(scenario, form)
@@ -40,24 +41,22 @@ def test_a_bug_does_not_pause_the_database_recipe(form):
     assert outcome(scenario, form).dead == list(range(5, 10))
 
 
-@BOTH_FORMS
+@BATCHES_IN_GATE
 def test_a_record_that_keeps_timing_out_holds_up_its_key(form):
     error = down(400, TimeoutError, only=[0])
     world = outcome(Scenario(6, error, 2, settings=DATABASE, patience_s=450), form)
     assert world.stored == [1, 3, 5, 0, 2, 4]
 
 
-@BOTH_FORMS
+@RUN_IN_GATE
 def test_hosts_get_five_minutes(form):
     error = either(down(400, refused, only=[5, 25]), down(240, refused, only=[15]))
     world = outcome(Scenario(30, error, 30, settings=HOSTS, concurrency=8, patience_s=700), form)
     assert (world.dead, world.stored[-1]) == ([5, 25], 15)
 
 
-@BOTH_FORMS
-@pytest.mark.parametrize(
-    ("length", "seconds"), [(3_000, 25), pytest.param(12_000, 610, marks=pytest.mark.long)]
-)
+@BATCHES_IN_GATE
+@pytest.mark.parametrize(("length", "seconds"), [(3_000, 25), long(12_000, 610)])
 @pytest.mark.timeout(600)
 def test_healthy_hosts_get_past_a_run(form, length, seconds, monkeypatch):
     # Splitting takes two calls for each record, in which no virtual time passes.
@@ -67,8 +66,10 @@ def test_healthy_hosts_get_past_a_run(form, length, seconds, monkeypatch):
     assert len(outcome(scenario, form, kind=UntilGoodPass).stored) == GOOD
 
 
-@BOTH_FORMS
-@pytest.mark.parametrize("error", [refused, Declined, http(404), http(429), http(503)])
+@RUN_IN_GATE
+@pytest.mark.parametrize(
+    "error", [refused, long(Declined), long(http(404)), http(429), long(http(503))]
+)
 def test_a_test_ends_whatever_the_error(form, error):
     scenario = Scenario(60, down(60, error), settings=MUST_END, patience_s=4)
     assert len(outcome(scenario, form).dead) == 60

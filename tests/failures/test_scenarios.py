@@ -8,6 +8,7 @@ import httpx
 import pytest
 
 from ringlog.client import RejectRecord, RetryLater
+from tests.failures.variants import long
 from tests.failures.world import FORMS, Scenario, World, virtual_loop
 
 
@@ -295,9 +296,16 @@ TABLE = {
 }
 
 
-@pytest.mark.parametrize("mode", ["ordered", "shared"])
-@pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize("name", TABLE)
+def variants():
+    """The gate runs each row once in every form, and the two modes take turns."""
+    for row, name in enumerate(TABLE):
+        for turn, form in enumerate(FORMS, row):
+            in_gate, other = ("shared", "ordered") if turn % 2 else ("ordered", "shared")
+            yield name, form, in_gate
+            yield long(name, form, other)
+
+
+@pytest.mark.parametrize(("name", "form", "mode"), list(variants()))
 def test_scenario(name, form, mode, caplog):
     row = TABLE[name]
     is_batch = "batches" in form
