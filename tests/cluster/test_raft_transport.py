@@ -196,15 +196,18 @@ def test_queue_for_paused_peer_is_bounded_and_cleared_on_disconnect(
 ) -> None:
     monkeypatch.setattr(bulk_queue, "MAX_QUEUED_BYTES", 8 * MIB)
     with with_peer_process(tmp_path) as (local, other):
-        other.send_signal(signal.SIGSTOP)
         batch = bytes(MIB)
         links = local.node.replica_links
-        until(
-            lambda: (
-                local.send_in_condition(2, append(7), (batch,))
-                and links.dropped[DropReason.BULK_FULL] > 0
-            )
-        )
+
+        def fill_queue():
+            for _ in range(9):
+                links.send(directory(2), TOPIC, 0, append(7), (batch,))
+
+        other.send_signal(signal.SIGSTOP)
+        # Fill the socket's buffers and the queue without pauses, before the link times out.
+        for _ in range(12):
+            local.node.call(fill_queue)
+        assert links.dropped[DropReason.BULK_FULL] > 0
         until(lambda: (directory(2), False) in local.replica.peers)
         assert links._peers[2].bulk.size_bytes <= 8 * MIB
         until(lambda: links._peers[2].bulk.size_bytes == 0)
