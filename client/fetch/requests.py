@@ -41,7 +41,7 @@ COMMITTED_END = -1_001
 
 
 class LeaderRequest(NamedTuple):
-    """A request to a leader, with the fetch states that it covers and their versions.
+    """A request to a leader or a follower, with the fetch states that it covers and their versions.
 
     A fetch request has one entry per partition. A list-offsets request has two: `LATEST`, then the
     target. If no record matches the target timestamp, reading starts at the log end. Because that
