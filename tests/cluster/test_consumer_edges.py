@@ -122,8 +122,8 @@ sent = []
 def interrupt():
     sent.append(time.monotonic())
     os.kill(os.getpid(), signal.SIGINT)
-threading.Timer(0.1, interrupt).start()
 try:
+    threading.Timer(0.1, interrupt).start()
     for record in consumer: pass
 except KeyboardInterrupt:
     interrupted = time.monotonic()

@@ -4,7 +4,6 @@ import itertools
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Iterator
 
 import pytest
@@ -25,6 +24,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey, ListOffsetsResponse, ListOffsetsResult
+from tests.fixtures.interrupts import seconds_to_interrupt
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 FAR_S = 20
@@ -224,19 +224,10 @@ def test_close_ends_waits_in_other_threads(broker: ScriptedBroker) -> None:
 
 
 def test_ctrl_c_ends_poll_and_iteration_within_100_ms(broker: ScriptedBroker) -> None:
-    waits: dict[str, list[float]] = {"poll": [], "next": []}
     with reading(broker, "empty") as consumer:
-        for _ in range(3):
-            for name, times in waits.items():
-                timer = threading.Timer(0.02, os.kill, (os.getpid(), signal.SIGINT))
-                timer.start()
-                began = time.monotonic()
-                with pytest.raises(KeyboardInterrupt):
-                    consumer.poll(30) if name == "poll" else next(iter(consumer))
-                times.append(time.monotonic() - began - 0.02)
-                timer.join()
-    # Take the best of several runs, because a busy machine can stall the process at any time.
-    assert max(map(min, waits.values())) < 0.1
+        for call in (lambda: consumer.poll(30), lambda: next(iter(consumer))):
+            # Take the best of several runs, because a busy machine can stall any one of them.
+            assert min(seconds_to_interrupt(call) for _ in range(3)) < 0.1
 
 
 def test_lost_range_is_reported_before_the_records_after_it(broker: ScriptedBroker) -> None:

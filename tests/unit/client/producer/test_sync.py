@@ -3,7 +3,6 @@
 import contextlib
 import logging
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -31,6 +30,7 @@ from ringlog.client.errors import (
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.runtime import io_log
+from tests.fixtures.interrupts import seconds_to_interrupt
 from tests.fixtures.waiting import until
 from tests.unit.client.scripted_broker import ScriptedBroker
 
@@ -319,18 +319,9 @@ def test_ctrl_c_interrupts_a_wait_within_100_ms(broker: ScriptedBroker) -> None:
     broker.script = silent
     producer = BatchProducer(broker.address)
     delivery = producer.send("t", b"x")
-    waits: dict[str, list[float]] = {"result": [], "flush": []}
-    for _ in range(3):
-        for name, times in waits.items():
-            timer = threading.Timer(0.02, os.kill, (os.getpid(), signal.SIGINT))
-            timer.start()
-            began = time.monotonic()
-            with pytest.raises(KeyboardInterrupt):
-                delivery.result(30) if name == "result" else producer.flush(30)
-            times.append(time.monotonic() - began - 0.02)
-            timer.join()
-    # Take the best of several runs, because a busy machine can stall any one of them.
-    assert max(map(min, waits.values())) < 0.1
+    for call in (lambda: delivery.result(30), lambda: producer.flush(30)):
+        # Take the best of several runs, because a busy machine can stall any one of them.
+        assert min(seconds_to_interrupt(call) for _ in range(3)) < 0.1
     with pytest.raises(DeadlineExceeded):
         producer.close(0)
 

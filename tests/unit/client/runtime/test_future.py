@@ -1,13 +1,12 @@
 """Waiting for a `Completion`, its callbacks, and interruption by signals."""
 
 import logging
-import signal
 import threading
-import time
 
 import pytest
 
 from ringlog.client.runtime.future import Completion
+from tests.fixtures.interrupts import seconds_to_interrupt
 
 
 def test_wait_returns_on_completion() -> None:
@@ -79,23 +78,5 @@ def test_completing_twice_fails() -> None:
 
 
 def test_signal_interrupts_a_wait_within_100_ms() -> None:
-    class Interrupted(Exception):
-        pass
-
-    def handler(_number: int, _frame: object) -> None:
-        raise Interrupted
-
-    before = signal.signal(signal.SIGALRM, handler)
-    waits = []
-    try:
-        # Take the best of several runs, since a busy machine can delay any one of them.
-        for _ in range(5):
-            signal.setitimer(signal.ITIMER_REAL, 0.02)
-            began = time.monotonic()
-            with pytest.raises(Interrupted):
-                Completion().wait(30)
-            waits.append(time.monotonic() - began - 0.02)
-    finally:
-        signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
-    assert min(waits) < 0.1
+    # Take the best of several runs, since a busy machine can delay any one of them.
+    assert min(seconds_to_interrupt(lambda: Completion().wait(30)) for _ in range(5)) < 0.1
