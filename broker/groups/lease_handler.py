@@ -147,11 +147,16 @@ class LeaseScheduler:
         before_own = set(own)
         line = self._preference_order(state, waiting, taken, now_ms)
         line[:width] = sorted(line[:width], key=self._rank)
+        exhausted: set[PartitionKey] = set()
 
         def give_turn(key: PartitionKey, count: int) -> int:
+            if key in exhausted:
+                return 0
             used = give(key, count)
             if used < count:
                 own.pop(key, None)  # emptied, so it keeps its rank and delays no others
+                if waiting[key] == (0, used):
+                    exhausted.add(key)  # its whole backlog is leased, so skip the second search
             else:
                 own.setdefault(key, now_ms + width * TIME_SLICE_MS)
                 state.left_ms.pop(key, None)
@@ -591,9 +596,9 @@ class LeaseHandler:
     def _has_suspect(self, key: PartitionKey, holds: _Holds) -> bool:
         """Return True if the partition has a suspect ready for a member with these leases."""
         ledger = self._group.ledger(key)
-        now_ms = self._context.log.now_ms()
-        if not ledger.has_offset:
+        if not (ledger.careful_until and ledger.has_offset):
             return False
+        now_ms = self._context.log.now_ms()
         return first_suspect(ledger, self._end(key), now_ms, has_overdue=holds.overdue) is not None
 
     def _unreported_leases(self, request: AcquireRequest) -> list[Acquired]:
@@ -632,8 +637,11 @@ class LeaseHandler:
         """Schedule `serve_waiting` for the next retry, or soon if a last check is waiting."""
         if self._has_suspects and any(self._waits_for_last_check(one) for one, _ in self._waiting):
             self._serve_within(CHECK_INTERVAL_MS)
+        retrying = [ledger for ledger in self._group.active.values() if ledger.retries]
+        if not retrying:
+            return
         now_ms = self._context.log.now_ms()
-        times = (ledger.due.next_ms(now_ms) for ledger in self._group.active.values())
+        times = (ledger.due.next_ms(now_ms) for ledger in retrying)
         due_ms = min((time for time in times if time is not None), default=None)
         if due_ms is not None:
             self._serve_within(due_ms - now_ms)
