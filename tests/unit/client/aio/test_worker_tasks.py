@@ -372,7 +372,23 @@ async def test_handler_that_swallows_its_cancellation_fails_its_record(
 
     await world.handle(handle)
     assert world.notes.acked == [1, 3, 5]
-    assert world.notes.nacked == dict.fromkeys((0, 2, 4), "the handler was cancelled, and returned")
+    # Before Python 3.11.3, a timeout after a swallowed cancellation raises CancelledError.
+    assert world.notes.nacked.pop(4).startswith("the handler was cancelled")
+    assert world.notes.nacked == dict.fromkeys((0, 2), "the handler was cancelled, and returned")
+
+
+@pytest.mark.parametrize("earlier", [swallow, fan_out, fan_out_and_wait])
+@looped
+async def test_handler_inherits_no_cancellation_count_from_an_earlier_record(earlier):
+    world = World(6)
+    counts = []
+
+    async def handle(_record):
+        counts.append(asyncio.current_task().cancelling())
+        await earlier()
+
+    await world.handle(handle)
+    assert counts == [0] * 6
 
 
 @looped
