@@ -50,7 +50,14 @@ def receive(connection, queues, count):
     return bodies
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+@pytest.mark.parametrize(
+    "pool",
+    [
+        "prefork",
+        pytest.param("threads", marks=pytest.mark.long),
+        pytest.param("gevent", marks=pytest.mark.long),
+    ],
+)
 def test_a_stalled_worker_repeats_no_task(shop, pool):
     names = [f"job{number}" for number in range(6)]
     results = [shop.send("slow_once", name, str(shop.folder / "done")) for name in names]
@@ -124,7 +131,7 @@ def test_a_busy_worker_leaves_tasks_to_an_idle_one(shop):
             assert shop.send("add", 2, 2, queue="mail", priority=7).get(WAIT_TIMEOUT_S) == 4
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("threads", marks=pytest.mark.long)])
 def test_a_worker_without_prefetch_takes_only_what_it_can_start(shop, pool):
     log = shop.folder / "log"
     with shop.worker("one", "-P", pool, "-c1", "--disable-prefetch", "-f", str(log)):
@@ -301,7 +308,9 @@ def test_a_fanout_reaches_durable_and_transient_queues(shop):
     ("options", "order"),
     [
         ({}, [2, 0, 1, 5, 3, 4, 7, 6, 9]),
-        ({"priority_steps": list(range(10))}, [0, 1, 2, 3, 4, 5, 6, 7, 9]),
+        pytest.param(
+            {"priority_steps": list(range(10))}, [0, 1, 2, 3, 4, 5, 6, 7, 9], marks=pytest.mark.long
+        ),
     ],
 )
 @pytest.mark.parametrize("exclusive", [False, True])

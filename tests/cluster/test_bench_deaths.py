@@ -28,8 +28,8 @@ def command_line(pid: int) -> str:
     ("typed", "word", "name"),
     [
         ("produce", "--ready-file", "broker"),
-        ("produce", "spawn_main", "server 1 of the raw loop"),
-        ("cluster", "broker-2.ready", "broker 2"),
+        pytest.param("produce", "spawn_main", "server 1 of the raw loop", marks=pytest.mark.long),
+        pytest.param("cluster", "broker-2.ready", "broker 2", marks=pytest.mark.long),
         ("cluster", "QuorumPeerMain", "ZooKeeper"),
     ],
 )

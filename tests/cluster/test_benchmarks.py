@@ -57,6 +57,7 @@ def test_batch_size_is_reduced_for_large_values(tmp_path: Path) -> None:
     assert "batches of 10," in found.what
 
 
+@pytest.mark.long
 def test_every_way_to_replay_is_measured(tmp_path: Path) -> None:
     found = reads.measure(tmp_path, records=SIZES["records"], runs=SIZES["runs"])
     assert names_of(found["raw"]) == ["replay", "replay_arrow"]

@@ -21,7 +21,7 @@ def test_sample_files_exist() -> None:
     assert sum(path.stat().st_size for path in real_files()) > 100_000
 
 
-@pytest.mark.parametrize("compression", ["none", "lz4"])
+@pytest.mark.parametrize("compression", [pytest.param("none", marks=pytest.mark.long), "lz4"])
 def test_files_round_trip_before_and_after_kill_9(
     broker_process: CliBroker, compression: str
 ) -> None:

@@ -19,7 +19,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 pytestmark = pytest.mark.cluster
 
 
-@pytest.mark.parametrize("mode", ["off", "heal"])
+@pytest.mark.parametrize("mode", [pytest.param("off", marks=pytest.mark.long), "heal"])
 def test_decommissioned_broker_is_forgotten(tmp_path, mode):
     with (
         LocalCluster(4, directory=tmp_path, heal_after_ms=2_000, auto_balance=mode) as cluster,

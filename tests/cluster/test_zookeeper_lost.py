@@ -39,7 +39,9 @@ from tests.fixtures.zookeeper import ZooKeeperProcess, zookeeper_client
 from tests.kafka.wire import Wire
 
 
-@pytest.mark.parametrize("while_down", [False, True], ids=["running", "down"])
+@pytest.mark.parametrize(
+    "while_down", [pytest.param(False, marks=pytest.mark.long), True], ids=["running", "down"]
+)
 def test_wiped_zookeeper_deletes_no_data(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess, while_down: bool
 ) -> None:
@@ -64,7 +66,9 @@ def test_wiped_zookeeper_deletes_no_data(
             assert admin.list_topics() == ["made-since", "orders"]
 
 
-@pytest.mark.parametrize("while_down", [False, True], ids=["running", "down"])
+@pytest.mark.parametrize(
+    "while_down", [False, pytest.param(True, marks=pytest.mark.long)], ids=["running", "down"]
+)
 def test_restored_zookeeper_rolls_back_no_topics(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess, while_down: bool
 ) -> None:
@@ -95,7 +99,9 @@ def test_restored_zookeeper_rolls_back_no_topics(
             assert admin.list_topics() == ["later", "made-since", "orders"]
 
 
-@pytest.mark.parametrize("replicas", [3, 0], ids=["with replicas", "without"])
+@pytest.mark.parametrize(
+    "replicas", [pytest.param(3, marks=pytest.mark.long), 0], ids=["with replicas", "without"]
+)
 def test_broker_that_missed_a_topic_leads_clients_to_it(tmp_path, own_zookeeper, replicas) -> None:
     options = ("--kafka-listen", "127.0.0.1:0")
     cluster = LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION, options=options)
@@ -132,7 +138,7 @@ def kafka_leaders(log):
     return {row.leader_id for row in response.topics[0].partitions}
 
 
-@pytest.mark.parametrize("loss", ["rolled back", "wiped"])
+@pytest.mark.parametrize("loss", [pytest.param("rolled back", marks=pytest.mark.long), "wiped"])
 def test_broker_leads_clients_to_brokers_that_joined_while_it_was_down(
     tmp_path, own_zookeeper, loss
 ):
@@ -222,7 +228,9 @@ def test_broker_keeps_its_topics_if_the_others_continued_an_old_backup(tmp_path,
             assert admin.list_topics() == ["old", "orders"]
 
 
-@pytest.mark.parametrize("is_wiped", [False, True], ids=["away", "wiped"])
+@pytest.mark.parametrize(
+    "is_wiped", [pytest.param(False, marks=pytest.mark.long), True], ids=["away", "wiped"]
+)
 def test_cluster_stopped_one_broker_at_a_time_restarts_without_registry(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess, is_wiped: bool
 ) -> None:

@@ -243,7 +243,7 @@ def test_interrupted_republish_can_be_repeated(
     assert broker_of(controller_of(one)) == 1
 
 
-@pytest.mark.parametrize("loss", ["wiped", "rolled back"])
+@pytest.mark.parametrize("loss", [pytest.param("wiped", marks=pytest.mark.long), "rolled back"])
 def test_brokers_that_cannot_see_a_loss_are_told(own_zookeeper, loss):
     # The session outlasts the new broker's wait, so only the probe can find the loss in time.
     with Registries(f"{own_zookeeper.address}/shop", 20_000) as world:

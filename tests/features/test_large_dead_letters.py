@@ -11,7 +11,10 @@ from tests.kafka.test_unreadable_batches import packed
 
 @pytest.mark.parametrize(
     ("size", "count"),
-    [(MAX_DECOMPRESSED_BYTES - 50, 1), (1, MAX_HEADER_COUNT - 5)],
+    [
+        (MAX_DECOMPRESSED_BYTES - 50, 1),
+        pytest.param(1, MAX_HEADER_COUNT - 5, marks=pytest.mark.long),
+    ],
     ids=["size", "header count"],
 )
 def test_record_without_room_for_more_headers_does_not_block_its_group(broker, size, count):

@@ -331,7 +331,13 @@ def test_processes_share_one_partition_in_shared_mode(shop):
 
 
 @pytest.mark.parametrize(
-    "arguments", [["charge"], ["charge_async"], ["charge", "--processes", "1"]], ids=" ".join
+    "arguments",
+    [
+        ["charge"],
+        pytest.param(["charge_async"], marks=pytest.mark.long),
+        pytest.param(["charge", "--processes", "1"], marks=pytest.mark.long),
+    ],
+    ids=" ".join,
 )
 def test_second_signal_exits_at_once_and_loses_nothing(shop, arguments):
     shop.send({"total": 1})
@@ -365,7 +371,7 @@ def test_crashed_child_is_restarted_and_stopped_with_its_parent(shop):
     assert not runs(shop.lines("started")[1])
 
 
-@pytest.mark.parametrize("mode", ["ordered", "shared"])
+@pytest.mark.parametrize("mode", [pytest.param("ordered", marks=pytest.mark.long), "shared"])
 def test_job_that_kills_its_process_gets_max_attempts_calls(shop, mode):
     shop.send({"total": 1})
     with shop.worker("dies", "--processes", "1", "--max-attempts", "2", "--mode", mode) as process:
@@ -467,7 +473,7 @@ def test_new_settings_apply_beside_old_workers_and_outlast_their_restarts(shop):
     ("function", "started"),
     [
         ("charge", 6),
-        ("charge_async", 6),
+        pytest.param("charge_async", 6, marks=pytest.mark.long),
         ("blocks_loop", 1),
     ],
 )
@@ -491,7 +497,8 @@ def test_worker_that_can_start_no_job_fails_its_health_check_and_exits(shop, fun
 
 
 @pytest.mark.parametrize(
-    ("function", "more"), [("sleeps", []), ("sleeps_async", ["--processes=1"])]
+    ("function", "more"),
+    [("sleeps", []), pytest.param("sleeps_async", ["--processes=1"], marks=pytest.mark.long)],
 )
 def test_one_call_at_a_time_restarts_instead_of_overlapping(shop, function, more):
     shop.send({"total": 3600}, {"total": 0})

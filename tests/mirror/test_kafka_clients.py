@@ -39,7 +39,11 @@ def test_the_records_of_a_producer_wait_until_the_site_is_promoted(pair):
     assert pair.second.values("t") == [b"%d" % number for number in range(10)]
 
 
-@pytest.mark.parametrize("protocol", [CLASSIC, KIP_848], ids=["classic", "consumer"])
+@pytest.mark.parametrize(
+    "protocol",
+    [CLASSIC, pytest.param(KIP_848, marks=pytest.mark.long)],
+    ids=["classic", "consumer"],
+)
 def test_a_member_gives_up_its_partitions_until_the_switch_back(pair, protocol):
     with Member(address_of(pair.first), protocol) as member:
         poll_until([member], lambda: member.values)

@@ -293,7 +293,9 @@ def run_scenario(scenario: Scenario) -> None:
             scenario.loop.close()
 
 
-@pytest.mark.parametrize("share", range(SHARDS))
+@pytest.mark.parametrize(
+    "share", [pytest.param(n, marks=() if n < 3 else pytest.mark.long) for n in range(SHARDS)]
+)
 @settings(max_examples=settings().max_examples // SHARDS)
 @given(st.integers(0, 2**32))
 def test_every_record_is_finished_in_the_required_order(share: int, seed: int) -> None:

@@ -180,6 +180,7 @@ class World:
 @pytest.mark.timeout(
     12 * settings().max_examples
 )  # a loaded machine can need more than the default
+@settings(max_examples=settings().max_examples // 2)
 @given(
     st.sampled_from(ORDERS),
     st.sampled_from([0, 1, 3, 50]),

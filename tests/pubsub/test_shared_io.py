@@ -61,6 +61,7 @@ async def numbers(consumer, count):
     return [message.value().number for message in messages]
 
 
+@pytest.mark.long
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(sys.platform != "linux", reason="counts in /proc")
 def test_500_consumers_fit_in_few_descriptors_and_threads(server):

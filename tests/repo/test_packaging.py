@@ -105,6 +105,7 @@ def test_sdist_installs_every_file_and_the_extension(source, tmp_path):
     assert f"Tag: {tag}-" in description.read_text()
 
 
+@pytest.mark.long
 def test_git_url_with_symlinks_installs_every_file(source, tmp_path):
     for name in FOLDERS:
         (source / "ringlog" / name).unlink()

@@ -178,7 +178,7 @@ def test_readers_outwait_a_quota_and_name_it(broker, admin, monkeypatch, caplog)
     assert caplog.text.count("quota of 123,456 bytes per second") == 1
 
 
-@pytest.mark.parametrize("right", ["write", "redrive"])
+@pytest.mark.parametrize("right", [pytest.param("write", marks=pytest.mark.long), "redrive"])
 def test_a_redrive_outwaits_a_quota_for_writing(broker, admin, caplog, right):
     key = broker.add_user("billing", f"read,{right}", topic="orders")
     admin.allow("billing", "read", group="billing")

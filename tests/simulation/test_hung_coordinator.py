@@ -31,7 +31,7 @@ def coordinators(world: FaultFreeWorld) -> list[BrokerProcess]:
     ]
 
 
-@pytest.mark.parametrize("session_ms", [1_000, 3_000, 10_000])
+@pytest.mark.parametrize("session_ms", [1_000, pytest.param(3_000, marks=pytest.mark.long), 10_000])
 @pytest.mark.parametrize("works", [True, False])
 def test_members_keep_their_sessions_when_the_coordinator_hangs(
     session_ms: int, *, works: bool

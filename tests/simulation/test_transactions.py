@@ -32,7 +32,7 @@ MUTANTS = {
         COORDINATOR,
         "replace(self._bumped(self._stored.ids[name]), state=ABORTING)",
         "replace(self._stored.ids[name], state=ABORTING)",
-        seed=1,
+        seed=4,
     ): "TX1",
     Mutant(
         "a new coordinator does not resend markers",

@@ -240,7 +240,7 @@ def test_a_restored_registry_deletes_no_object(site, knows_topic):
         assert not knows_topic or len(contents(broker)[0]) == 800
 
 
-@pytest.mark.parametrize("new_records", [20, 300])
+@pytest.mark.parametrize("new_records", [pytest.param(20, marks=pytest.mark.long), 300])
 def test_reused_offsets_are_never_mixed_with_their_old_records(site, monkeypatch, new_records):
     # The round must notice by itself, although only the values differ.
     monkeypatch.setattr("ringlog.broker.tiering.access.HistoryAccess.tell_controller", lambda *_: 0)

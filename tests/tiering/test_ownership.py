@@ -76,7 +76,7 @@ def test_the_retention_of_a_copy_deletes_nothing_from_the_original(site, records
         assert contents(broker) == contents(target) == records
 
 
-@pytest.mark.parametrize("expires", [False, True])
+@pytest.mark.parametrize("expires", [pytest.param(False, marks=pytest.mark.long), True])
 def test_the_records_of_a_copy_are_listed_and_never_served(site, records, expires):
     with staging(site, backup_retention_ms=1000 if expires else 10**8) as copy:
         fill(copy, range(300, 400), word=b"staging")
@@ -185,7 +185,7 @@ def test_an_older_store_gets_the_difference_from_the_disks(site, records):
         assert contents(broker) == contents(target) == before
 
 
-@pytest.mark.parametrize("is_put_back", [False, True])
+@pytest.mark.parametrize("is_put_back", [pytest.param(False, marks=pytest.mark.long), True])
 def test_what_only_a_newer_store_had_is_ordinary_damage(site, records, is_put_back):
     before = go_back(site, {"local.retention.bytes": "20000"})[0]
     with start(site, backup_retention_ms=1000) as broker:
@@ -271,7 +271,7 @@ def test_a_store_goes_back_to_the_middle_of_a_recovery(site, records, returns):
         assert contents(broker) == before
 
 
-@pytest.mark.parametrize("is_noticed", [False, True])
+@pytest.mark.parametrize("is_noticed", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_an_older_store_has_a_corrupt_pack_that_the_newer_one_had_repaired(site, is_noticed):
     with start(site) as broker:
         create(broker, local_retention_bytes=-2)

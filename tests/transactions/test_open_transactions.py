@@ -102,7 +102,14 @@ def test_a_read_to_the_end_waits_and_names_the_transaction(broker, slow, caplog,
     assert found == [BEFORE, BEHIND]
 
 
-@pytest.mark.parametrize("options", [("--from-beginning",), ("--group", "g"), ("--last", "2")])
+@pytest.mark.parametrize(
+    "options",
+    [
+        ("--from-beginning",),
+        ("--group", "g"),
+        pytest.param(("--last", "2"), marks=pytest.mark.long),
+    ],
+)
 def test_the_consume_command_waits(broker, slow, tmp_path, options):
     errors = tmp_path / "errors"
     words = ["consume", "t", "--until-end", *options, "-b", broker.address]

@@ -72,7 +72,7 @@ def ask_for_health(bench: Bench) -> None:
     ("call", "handler"),
     [
         (send_and_wait, send_and_wait),
-        (send_and_wait, ask_for_health),
+        pytest.param(send_and_wait, ask_for_health, marks=pytest.mark.long),
         (send_and_flush, send_and_flush),
         (ask_for_health, send_and_wait),
     ],

@@ -81,7 +81,9 @@ def repair(disk):
         apply_repair(root.subdirectory(NAME), DurableMarks.open(root), plan, now_ms=1_000)
 
 
-@pytest.mark.parametrize(("segment", "clean"), [(0, True), (2, True), (2, False)])
+@pytest.mark.parametrize(
+    ("segment", "clean"), [pytest.param(0, True, marks=pytest.mark.long), (2, True), (2, False)]
+)
 def test_one_flipped_bit_anywhere_loses_one_batch(segment, clean):
     log, rng = Stopped(clean=clean), random.Random(segment)
     base = log.bases[segment]
