@@ -48,8 +48,12 @@ MOVED = {
     "ringlog.tools.schema_registry": "ringlog.services.schema_registry",
     "delta.columns import Growth, sift": "delta.columns import Growth",
     'for module in ("producer", "consumer")': 'for module in ("producer", "record_iterator")',
+    "failures.policy import MAX_PAUSE_MS": "config import MAX_PAUSE_MS",
+    # The stand-in for threading.Thread dropped the arguments, which handler threads now have.
+    "def __init__(self, target, **_):": "def __init__(self, target, args=(), **_):",
+    "self._work = target\n": "self._work = lambda: target(*args)\n",
 }
-"""Private modules and names that the tests of a release import, and that have moved or gone."""
+"""Private modules and names that the tests of a release use, and that have moved or changed."""
 MAY_FAIL = tomllib.loads(Path(__file__).with_name("released_tests.toml").read_text())
 RELEASE = os.environ.get("TEST_RELEASE", list(COMMITS)[-1])
 
