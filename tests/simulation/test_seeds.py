@@ -35,12 +35,12 @@ def test_invariants_hold(seed: int) -> None:
 
 @pytest.mark.timeout(600)
 def test_invariants_hold_under_every_kind_of_fault() -> None:
-    """Runs seeds until every kind of fault and outcome has occurred. The first five suffice."""
+    """Runs seeds until every kind of fault and outcome has occurred."""
     wanted = {*FAULT_KINDS, "segment rewrite", "tombstone purge", "sleep", "wake"}
     wanted |= {"election", "entry", "write stored", "reads", "admin answered", "fatal"}
     wanted |= {"interim response", "quiet response"}
     counts: Counter[str] = Counter()
-    for seed in dict.fromkeys((205, 212, 213, 200, 217, *range(200, 260))):
+    for seed in range(200, 260):
         result = run_or_fail(seed, 2_500)
         counts.update(result.counts, events=result.events)
         if not (missing := {what for what in wanted if not counts[what]}):
