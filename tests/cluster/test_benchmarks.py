@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.tools.bench import plot
 from ringlog.tools.bench.comparison import Comparison
-from ringlog.tools.bench.jobs import handlers, pools, waiting
+from ringlog.tools.bench.jobs import handlers, idle_consumers, pools, waiting
 from ringlog.tools.bench.peers import brokers, entrant, records, steady
 from ringlog.tools.bench.scenarios import (
     consume,
@@ -82,6 +82,12 @@ def test_pools_benchmark_measures_both_pools_with_and_without_lz4(tmp_path, monk
     rows = pools.measure(tmp_path, records=10).rows
     assert len(rows) == 4
     assert all(row["downloaded_bytes"] > 1_000 and row["broker_cpu_us"] for row in rows.values())
+
+
+def test_idle_consumers_benchmark_measures_both_modes(tmp_path):
+    rows = idle_consumers.measure(tmp_path, consumers=3, seconds=0.6).rows
+    assert list(rows) == ["1, ordered", "3, ordered", "1, shared", "3, shared"]
+    assert all(row["broker_percent"] > 0 and row["consumer_percent"] > 0 for row in rows.values())
 
 
 def test_waiting_benchmark_measures_each_case_in_each_way(tmp_path):

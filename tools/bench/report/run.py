@@ -64,6 +64,7 @@ STEPS = {
     "transactions": Step("transactions --records 0", "--aborted 100", 360, takes_logs=True),
     "delivery": Step("delivery", "--records 5 --partitions 12"),
     "idle-member": Step("idle-member", "--partitions 12 --seconds 1"),
+    "idle-consumers": Step("idle-consumers", "--consumers 2 --seconds 1"),
     "idle": Step("idle --seconds 10", "--partitions 3 --seconds 1"),
     "start": Step(
         "start --partitions 10000 --megabytes 200 --runs 1",
@@ -133,6 +134,7 @@ DEFAULT_STEPS = [
         "reads",
         "backlogs",
         "pools",
+        "idle-consumers",
         "listing",
         "tiering",
         "mirror",

@@ -1,7 +1,7 @@
 """The options that several scenarios share."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +40,15 @@ def option(name: str, default: int, kind: "click.ParamType[Any]", text: str) -> 
 def count(name: str, default: int, text: str, most: int | None = None) -> Option:
     """Return an option for a positive number."""
     return option(name, default, click.IntRange(1, most), text)
+
+
+def chosen(text: str, known: Collection[str], noun: str, option: str) -> list[str]:
+    """Return the names in an option's comma-separated list, and refuse unknown ones."""
+    names = list(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
+    if unknown := [name for name in names if name not in known]:
+        problem = f"unknown {noun} {unknown[0]!r}. Valid names: {', '.join(known)}."
+        raise click.BadParameter(problem, param_hint=option)
+    return names
 
 
 def records(default: int) -> Option:

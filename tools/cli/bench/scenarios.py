@@ -1,8 +1,7 @@
 """Each scenario's options and outcome."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
 import click
 import msgspec
@@ -15,6 +14,7 @@ from ringlog.tools.bench.jobs import (
     backlogs,
     handlers,
     history_age,
+    idle_consumers,
     listing,
     overload,
     pools,
@@ -27,8 +27,6 @@ from ringlog.tools.bench.peers import brokers as peer_brokers
 from ringlog.tools.bench.peers import contest, entrant, retention, steady
 from ringlog.tools.bench.peers import pubsub as pubsub_bench
 from ringlog.tools.bench.peers import records as samples
-from ringlog.tools.bench.report import page
-from ringlog.tools.bench.report import run as report_run
 from ringlog.tools.bench.scenarios import (
     aborted,
     backup,
@@ -59,7 +57,7 @@ from ringlog.tools.bench.scenarios import (
     values,
 )
 from ringlog.tools.cli.bench import options as shared
-from ringlog.tools.cli.bench.runner import command, scenario
+from ringlog.tools.cli.bench.runner import scenario
 from ringlog.tools.cli.options import Amount, require_extra
 from ringlog.tools.cli.output import counted, say
 from ringlog.tools.launch.downloads import find
@@ -67,72 +65,6 @@ from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.repeated_options import CommaList, LastOne
 
 _REQUESTS = 20_000
-
-
-def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[str]:
-    names = list(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
-    if unknown := [name for name in names if name not in known]:
-        problem = f"unknown {noun} {unknown[0]!r}. Valid names: {', '.join(known)}."
-        raise click.BadParameter(problem, param_hint=option)
-    return names
-
-
-@command.command()
-@click.option(
-    "--out",
-    required=True,
-    type=click.Path(file_okay=False, writable=True, path_type=Path),
-    help="Directory for the results, the tables and the chart. Earlier results in it are used too.",
-)
-@click.option(
-    "--only",
-    cls=CommaList,
-    metavar="NAME,...",
-    default=",".join(report_run.DEFAULT_STEPS),
-    show_default=True,
-    help="Steps to run. `all` runs every step. "
-    "With an empty list, only the tables and the chart are written.",
-)
-@click.option(
-    "--page",
-    "pages",
-    multiple=True,
-    type=click.Path(exists=True, dir_okay=False, writable=True, path_type=Path),
-    help="Put the tables between the markers of this Markdown file, and the chart beside it.",
-)
-@shared.seconds(1_200, "Time for all steps together.")
-@click.option("--tiny", is_flag=True, help="Check that the steps work. The figures mean nothing.")
-@shared.logs
-@shared.data_dir
-def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> None:  # noqa: ANN401  those of `run`
-    """Measure all figures of the benchmarks page, and write its tables and chart.
-
-    Each result is saved as soon as it is measured. A step that fails or takes too long does not
-    stop the others, and the exit code is then 1.
-    """
-    if only == "all":
-        only = ",".join(report_run.STEPS)
-    names = _chosen(only, report_run.STEPS, "step", "--only")
-    require_extra("the report", "bench", "matplotlib")
-    for path in pages:
-        if not page.MARKED.search(path.read_text("utf-8", "replace")):
-            raise click.UsageError(f"{path} has no lines <!-- bench:NAME --> and <!-- /bench -->.")
-    out.mkdir(parents=True, exist_ok=True)
-    failures = report_run.run(names, out, say, **options)
-    results = page.load(out)
-    texts = page.sections(results)
-    (out / "tables.txt").write_text("".join(f"{text}\n\n" for text in texts.values()), "utf-8")
-    for path in pages:
-        page.fill(path, texts)
-    if results.keys() & {"json", "peers"}:
-        for folder in {out, *(path.parent for path in pages)}:
-            page.draw(results, folder / "benchmarks.svg")
-    say(f"saved {counted(len(results), 'result')} in {out}")
-    if failures:
-        raise ProcessFailed(
-            "; ".join(f"{name}: {why}" for name, why in failures.items()),
-            hint=f"repeat the command with --only {','.join(failures)}",
-        )
 
 
 @scenario("produce", shared.records(1_000_000), shared.batch_records, *shared.RATES)
@@ -459,7 +391,7 @@ def _peers(
     Kafka's client runs with the standard `json` module and with msgspec. The part `shapes` compares
     them on small batches, a compacted topic and large records.
     """
-    parts = set(_chosen(only, contest.PARTS, "part", "--only"))
+    parts = set(shared.chosen(only, contest.PARTS, "part", "--only"))
     if sizes["requests"]:
         parts.add("requests")
     sizes["requests"] = sizes["requests"] or _REQUESTS
@@ -503,7 +435,7 @@ def _contestants(
     if keys:
         known = peer_brokers.SECURED_CLUSTERS if is_replicated else peer_brokers.SECURED
     names = f"ringlog,{names if _is_given('brokers') else ','.join(known)}"
-    chosen = [known[name] for name in _chosen(names, known, "broker", "--brokers")]
+    chosen = [known[name] for name in shared.chosen(names, known, "broker", "--brokers")]
     takers = [one for one in chosen if one.takes_requests]
     if "requests" in parts and not takers:
         raise click.UsageError("--requests needs kafka-listener or kafka-flush.")
@@ -667,6 +599,16 @@ def _delivery(data_dir: Path | None, **sizes: int) -> Outcome:
 def _idle_member(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the CPU use of an idle group member with many partitions, and of its broker."""
     return of_grids(services.measure_idle_member(data_dir, **sizes))
+
+
+@scenario(
+    "idle-consumers",
+    shared.count("--consumers", 100, "Consumers in the larger case, all in one process.", 150),
+    shared.seconds(20),
+)
+def _idle_consumers(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure the CPU and memory that many idle consumers cost their broker."""
+    return of_grids({"idle": idle_consumers.measure(data_dir, **sizes)})
 
 
 @scenario("values", shared.count("--records", 100_000, "Objects per run with `send`."), shared.runs)
