@@ -96,6 +96,20 @@ def leader(servers: str, topic: str, killed: int | None) -> None:
 
 
 @steps.command()
+@click.argument("servers")
+@click.argument("broker_id", type=int)
+def registered_at(servers: str, broker_id: int) -> None:
+    """Print when a broker last connected to ZooKeeper, which changes with a restart."""
+    for address in servers.split(","):
+        with Admin(address) as admin:
+            status = admin.cluster_status()
+        if status.broker_id == broker_id:
+            print(status.registry_since_ms)
+            return
+    sys.exit(f"error: broker {broker_id} did not answer at any of {servers}")
+
+
+@steps.command()
 @click.argument("server", type=click.Choice(["broker", "cluster"]))
 @click.argument("preferred", type=int, required=False)
 def port(server: str, preferred: int | None) -> None:

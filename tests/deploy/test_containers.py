@@ -2,6 +2,7 @@
 
 import os
 import re
+import shlex
 import ssl
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from pathlib import Path
 import confluent_kafka
 import httpx
 import pytest
+import yaml
 
 from ringlog.broker.config.sources import build_config
 from ringlog.client import Admin
@@ -47,6 +49,11 @@ def test_image_build_has_its_compiler_and_its_extras():
     assert "slim" not in re.search(r"FROM (\S+) AS build", DOCKERFILE)[1]
     extras = set(re.search(r"/source\[(.*)\]", DOCKERFILE)[1].split(","))
     assert extras == {"console", "s3", "schemas"}
+
+
+def test_image_compiles_the_standard_library_while_it_may_write():
+    last_stage = DOCKERFILE.rpartition("\nFROM ")[2]
+    assert "compileall.compile_dir" in last_stage.partition("\nUSER ")[0]
 
 
 def test_services_and_budget_select_their_pods():
@@ -94,27 +101,82 @@ def test_compose_file_serves_both_protocols_and_the_console(tmp_path, zookeeper)
         stop_all(processes[:-1])
 
 
-@pytest.mark.cluster
-def test_the_workflows_script_runs_the_four_jobs_through_a_restart(tmp_path, zookeeper):
+@pytest.fixture
+def check_cluster(tmp_path, zookeeper):
+    """Run tools/check_cluster on the Compose file's brokers, and restart one as the test says."""
     *containers, _ = compose_containers()
     chosen = tmp_path / "chosen"
     restart = 'echo "$1" > new; mv new chosen; while [ -e chosen ]; do sleep 0.1; done'
     shell = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
     with LocalHost(tmp_path, containers, zookeeper.hosts) as host:
         processes = start_all(host, containers)
         servers = ",".join(host.address(f"broker{number}", 6555) for number in (1, 2, 3))
-        command = [ROOT / "tools/check_cluster", servers, restart]
-        with subprocess.Popen(command, cwd=tmp_path, env=shell, stdout=subprocess.PIPE) as script:
-            until(lambda: chosen.exists() or script.poll() is not None, timeout_s=150)
-            index = int(chosen.read_text()) - 1
-            try:
-                stop_all([processes[index]])
-                start_all(host, [containers[index]])
-            finally:
-                chosen.unlink()
-            output, _ = script.communicate()
-    assert script.returncode == 0
-    assert b"10,000 of 10,000 orders: none lost, none duplicated" in output
+
+        def run(*arguments, stops, starts):
+            command = [ROOT / "tools/check_cluster", servers, restart, *arguments]
+            with subprocess.Popen(command, cwd=tmp_path, env=shell, **pipes) as script:
+                until(lambda: chosen.exists() or script.poll() is not None, timeout_s=150)
+                assert chosen.exists(), script.stdout.read()
+                index = int(chosen.read_text()) - 1
+                try:
+                    if stops:
+                        stop_all([processes[index]])
+                    if starts:
+                        start_all(host, [containers[index]])
+                finally:
+                    chosen.unlink()
+                output, _ = script.communicate()
+            return script.returncode, output
+
+        yield run
+
+
+@pytest.mark.cluster
+def test_the_workflows_script_runs_the_four_jobs_through_a_restart(check_cluster):
+    code, output = check_cluster(stops=True, starts=True)
+    assert code == 0, output
+    assert "processed 9,999 orders" in output
+    assert "1 dead letter" in output
+    assert "10,000 of 10,000 orders: none lost, none duplicated" in output
+
+
+@pytest.mark.cluster
+def test_the_workflows_script_fails_if_the_broker_stays_down(check_cluster):
+    code, output = check_cluster("0", stops=True, starts=False)
+    assert code == 1, output
+    assert "AT RISK" in output
+    assert "the cluster is not healthy after 0 s" in output
+
+
+@pytest.mark.cluster
+def test_the_workflows_script_fails_if_the_broker_did_not_restart(check_cluster):
+    code, output = check_cluster(stops=False, starts=False)
+    assert code == 1, output
+    assert "did not restart" in output
+
+
+def test_the_scripts_replay_fails_if_an_order_is_missing(broker):
+    def step(name, *numbers):
+        module = [sys.executable, "-P", "-m", "ringlog.tools.quickstart_steps"]
+        command = [*module, name, broker.address, "orders", *numbers]
+        return subprocess.run(command, capture_output=True, text=True, check=False)
+
+    output_of("topic", "create", "orders", "-b", broker.address)
+    assert step("ingest", "1", "11").returncode == 0
+    replay = step("replay", "10")
+    assert replay.returncode == 1
+    assert "expected 0 missing orders, but found 1" in replay.stderr
+
+
+def test_the_workflow_restarts_the_compose_files_brokers_at_their_published_ports():
+    steps = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())["jobs"]["compose"]
+    [line] = [one["run"] for one in steps["steps"] if "check_cluster" in one.get("run", "")]
+    _, servers, restart = shlex.split(line)
+    services = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]
+    for number, address in enumerate(servers.split(","), start=1):
+        name = restart.removeprefix("docker compose restart ").replace(r"\$1", str(number))
+        assert f"{address}:6555" in services[name]["ports"]
 
 
 @pytest.mark.cluster
