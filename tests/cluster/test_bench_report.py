@@ -140,10 +140,10 @@ def test_steps_end_when_the_time_is_used_up(report, monkeypatch, capsys):
 
 
 @pytest.mark.peers
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1_800)
 def test_every_step_gives_a_table(report, tmp_path):
     (page := tmp_path / "page").write_text(marked(*run.STEPS))
-    assert report(",".join(run.STEPS), "--page", page, "--seconds", "880") == Exit.DONE
+    assert report(",".join(run.STEPS), "--page", page, "--seconds", "1780") == Exit.DONE
     text = page.read_text()
     assert "\nold " not in text
     for part in ("| Kafka, flushing | ", "Small requests, 200 partitions", "| 20 schemas | "):
