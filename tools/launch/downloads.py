@@ -18,6 +18,8 @@ from pathlib import Path
 
 from ringlog.tools.launch.errors import ProcessFailed
 
+SYSTEM_TRUST_STORES = (Path("/etc/ssl/certs/java/cacerts"), Path("/etc/pki/java/cacerts"))
+"""Where Debian and Red Hat keep the certificate authorities for Java."""
 _SHOWN_LOG_CHARACTERS = 3000
 
 
@@ -101,7 +103,7 @@ def from_maven(folder: Path, *artifacts: str, java_home: Path | None = None) -> 
         f"<dependencies>{dependencies}</dependencies></project>"
     )
     goal = ("dependency:copy-dependencies", "-DoutputDirectory=lib", "-DincludeScope=runtime")
-    variables = {"JAVA_HOME": str(java_home)} if java_home else {}
+    variables = _downloaded_java_variables(java_home) if java_home else {}
     run("mvn", "-B", "-q", "--strict-checksums", *goal, cwd=folder, variables=variables)
     # Maven does not check again what an earlier, lenient run has left in its local repository.
     for jar in folder.glob("lib/*.jar"):
@@ -110,6 +112,19 @@ def from_maven(folder: Path, *artifacts: str, java_home: Path | None = None) -> 
                 f"{jar.name} from Maven is truncated, or is not a jar",
                 hint="delete it from Maven's local repository (~/.m2/repository), and try again",
             )
+
+
+def _downloaded_java_variables(java_home: Path) -> dict[str, str]:
+    """Return the environment in which Maven runs on a Java from our cache.
+
+    That Java has its own list of certificate authorities, without those that the machine's owner
+    has added for a proxy or a mirror. It gets the machine's list instead.
+    """
+    variables = {"JAVA_HOME": str(java_home)}
+    if store := next(filter(Path.exists, SYSTEM_TRUST_STORES), None):
+        own_options = os.environ.get("MAVEN_OPTS", "")  # they come last, and so take precedence
+        variables["MAVEN_OPTS"] = f"-Djavax.net.ssl.trustStore={store} {own_options}".strip()
+    return variables
 
 
 def from_conda_forge(folder: Path, *packages: str) -> None:

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.tools.launch import zookeeper_install
+from ringlog.tools.launch import downloads, zookeeper_install
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.zookeeper_install import install_missing
 from ringlog.tools.launch.zookeeper_server import ZooKeeperFailed, find_class_path, find_java
@@ -57,6 +57,16 @@ def test_next_tool_is_tried_and_later_runs_find_the_result(tool, tmp_path):
     assert install() == ""
     shutil.rmtree(cache / "zookeeper")
     assert install() == f"installing ZooKeeper into {cache}/zookeeper with mvn"
+
+
+def test_maven_on_a_downloaded_java_trusts_what_the_machine_trusts(tool, tmp_path, monkeypatch):
+    (store := tmp_path / "cacerts").touch()
+    monkeypatch.setattr(downloads, "SYSTEM_TRUST_STORES", (tmp_path / "missing", store))
+    monkeypatch.setenv("MAVEN_OPTS", "-Xmx1g")
+    tool("micromamba", MICROMAMBA)
+    tool("mvn", f'{MAVEN}; echo "$MAVEN_OPTS" >{tmp_path}/options')
+    install()
+    assert (tmp_path / "options").read_text() == f"-Djavax.net.ssl.trustStore={store} -Xmx1g\n"
 
 
 def test_without_tools_the_error_says_what_to_download(tool):
