@@ -270,3 +270,29 @@ def test_only_the_name_shows_a_rotation_if_no_file_takes_the_old_one(target, old
     move(f"in/{old}", f"in/{new}")
     target.job("in")
     assert target.values() == [1]
+
+
+@pytest.mark.parametrize(
+    ("name", "pack"), [("app.log.1", bytes), ("app.log.1.gz", gzip.compress)], ids=["plain", "gzip"]
+)
+def test_an_empty_rotated_log_may_take_the_name_of_a_deleted_one(target, name, pack):
+    rotated = append(LOG.with_name(name), pack(b"1\n2\n"))
+    append(LOG, "")
+    target.job("in")
+    rotated.unlink()
+    append(rotated, pack(b""))
+    target.job("in")
+    append(LOG, "3\n")
+    target.job("in")
+    assert target.values() == [1, 2, 3]
+
+
+def test_a_rotated_log_that_is_empty_while_it_is_copied_back_is_not_sent_again(target):
+    rotated = append(LOG.with_name("app.log.1"), "1\n2\n")
+    append(LOG, "3\n")
+    target.job("in")
+    rotated.write_bytes(b"")
+    target.job("in")
+    append(rotated, "1\n2\n")
+    target.job("in")
+    assert target.values() == [1, 2, 3]

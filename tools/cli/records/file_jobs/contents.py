@@ -111,6 +111,12 @@ class Contents:
                 return None if block is None or reader.has_open_end else zlib.crc32(block.rows[0])
         return None
 
+    def has_no_rows(self, file: Snapshot) -> bool:
+        """Return True for an empty file or archive, and False for one that is unreadable."""
+        with suppress(*UNREADABLE), self._opened(file, None) as (reader, stream):
+            return next(reader.rows(stream, ignore).blocks, None) is None
+        return False
+
     def header(self, file: Snapshot, earlier: CsvHeader | None) -> CsvHeader | None:
         """Return a file's CSV header, or else the `earlier` one of its log."""
         with suppress(*UNREADABLE), self._opened(file, earlier) as (reader, stream):

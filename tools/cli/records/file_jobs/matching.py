@@ -384,6 +384,10 @@ class _Matching:
             elif self._is_new(holder, part, was_rotated=len(arrived) > 1):
                 self.plan.replaced.append(part)
                 self.plan.notes.append(f"{holder.file.file.path} is new; the earlier file is gone")
+            elif state.name in self._logs and self._contents.has_no_rows(holder.file):
+                # A quiet log was rotated, or the file is still being copied. The position stays
+                # as it is until the next run, in case the file then has its rows.
+                continue
             else:
                 # Any new file of this log may hold the stored rows, in a form that does not match.
                 for task in (self._tasks[name] for name in arrived):
