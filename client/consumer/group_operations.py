@@ -362,9 +362,10 @@ class Group:
                 named[-1][0].check_commit(offset)
             rows = [one.commit_entry(offset, metadata) for one, offset in named]
             skips = {one: one.uncommitted_skip.end for one, _ in named}
+            owner = self.core.owner
         refusal = None
         for part in chunk_slices(rows):
-            body = CommitOffsetsRequest(member.group_id, member.member_id, member.epoch, rows[part])
+            body = CommitOffsetsRequest(member.group_id, *owner, rows[part])
             answer = yield from self._ask_coordinator(body)
             results = answer.expect(CommitOffsetsResponse).results
             with self._agent.changed:

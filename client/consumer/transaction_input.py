@@ -104,7 +104,7 @@ class TransactionInput:
             with group.changed:
                 for block, offsets in blocks.items():
                     ranges.setdefault(block.partition, []).extend(_ranges(group, block, offsets))
-                member = core.member.group_id, core.member.member_id, core.member.epoch
+                member = core.member.group_id, *core.owner
                 assigned = [core.partitions[one] for one in ranges]
                 heads = [(one.key, one.deliveries.epochs.ends) for one in assigned]
             for first in range(0, max(map(len, ranges.values())), RANGES_PER_ROW):
