@@ -77,6 +77,10 @@ def test_taking_a_cut_batch_for_a_compacted_one_is_detected(monkeypatch):
         [run(seed, "delete") for seed in range(20)]
 
 
+def test_a_failure_that_crosses_a_reset_keeps_its_attempt():
+    assert run(679_057_426, "compact")["OffsetCommitted"]
+
+
 @seeds()
 @pytest.mark.parametrize("policy", ["delete", "compact"])
 def test_invariants_hold(seed, policy):

@@ -93,6 +93,8 @@ class PartitionModel:
         self.finished: set[int] = set()
         self.attempts: dict[int, int] = {}
         """The next attempt number of each failed record, by offset."""
+        self.attempts_at_resets: dict[int, set[int]] = {}
+        """The attempts that were leased during an offset reset. They can still fail after it."""
         self.dead_lettering: dict[int, int] = {}
         """The attempt count of each record that is being dead-lettered, by offset."""
         self.sequences: dict[int, tuple[int, int]] = {}
@@ -262,6 +264,10 @@ class GroupModel:
         if not self.is_shared:
             # In shared mode, no epoch separates in-flight acknowledgements from later ones.
             self._history.on_reset(key, command.offset)
+        else:
+            for offset in state.leases:
+                attempt = state.attempts.get(offset, 1)
+                state.attempts_at_resets.setdefault(offset, set()).add(attempt)
         for offset in range(max(0, state.committed), command.offset):
             if not state.is_finished(offset):
                 state.skipped.add(offset)
@@ -295,6 +301,11 @@ class GroupModel:
         key, state = _key(command), self._started_partition(command)
         for offset in _offsets(command.ranges):
             now = state.attempts.get(offset, 1)
+            earlier = state.attempts_at_resets.get(offset, ())
+            if command.attempt in earlier and self._was_returned(key, offset):
+                now = max(now, command.attempt)
+            elif command.attempt - 1 in earlier:
+                now = max(now, command.attempt - 1)
             maximum = self.settings.max_attempts
             self._check_failed(key, state, offset, command)
             is_spared = (now >= maximum and self._expired) or self._was_returned(key, offset)
@@ -311,6 +322,8 @@ class GroupModel:
         key, state = _key(command), self._started_partition(command)
         for offset in _offsets(command.ranges):
             now = state.attempts.get(offset, 1)
+            if command.attempts in state.attempts_at_resets.get(offset, ()):
+                now = max(now, command.attempts)
             if not self.settings.dead_letters:
                 raise self.violation("GR4", f"{command}, but the group has no dead-letter topic")
             if not self._history.rejected(key, offset):
