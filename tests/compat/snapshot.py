@@ -112,6 +112,8 @@ def describe_class(name, cls):
         if key.startswith("_") and key not in PROTOCOL_METHODS.split():
             continue
         member = inspect.getattr_static(cls, key, property())
+        if type(member).__name__ == "_Missing":
+            continue  # In 0.8.0, a method of Kafka's clients, which only raises AttributeError.
         if isinstance(member, classmethod | staticmethod) or inspect.isfunction(member):
             skip = int(inspect.isfunction(member))  # Leave out `self`.
             entries[f"{name}.{key}"] = describe_function(getattr(cls, key), skip)

@@ -54,6 +54,13 @@ def test_client_package_exports_the_same_objects():
         assert getattr(ringlog.client, name) is getattr(importlib.import_module(path), name)
 
 
+def test_top_package_has_the_classes_of_the_client_package():
+    """Release 0.8.0 offers `from ringlog import Consumer`, and so on for each of those names."""
+    for name in ringlog.client.__all__:
+        if name[0].isupper():
+            assert getattr(ringlog, name) is getattr(ringlog.client, name)
+
+
 @pytest.mark.parametrize("module", FIRST["python -m"])
 def test_python_dash_m_finds_the_module(module):
     # Load it as `python -m` does, but not as `__main__`: some of these programs write files.

@@ -13,6 +13,7 @@ from tests.compat import (
     level_5_data,
     level_6_data,
     level_7_data,
+    level_8_data,
     sample_data,
 )
 from tests.fixtures.broker import InProcessBroker
@@ -31,6 +32,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_5_0", [level_5_data]),
         ("0_6_0", [level_6_data]),
         ("0_7_0", [level_7_data]),
+        ("0_8_0", [level_8_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):

@@ -47,10 +47,11 @@ COMMITS = {
     "0.5.0": "591f8942",
     "0.6.0": "b8a178a9",
     "0.7.0": "76051c14",
+    "0.8.0": "9d8980e5",
 }
 only_0_1_0 = pytest.mark.parametrize("release", ["0.1.0"], indirect=True)
 RUN_CLI = "from ringlog.tools.cli import main; sys.exit(main())"
-# This broker has six more features, which need levels 3 to 8.
+# This broker has seven more features, which need levels 3 to 9.
 RUN_WITH_FEATURES = (
     "from ringlog.registry.features import TOPIC_FEATURES, Feature; "
     "TOPIC_FEATURES['retention.ms=333333'] = Feature(3, 'test'); "
@@ -58,7 +59,8 @@ RUN_WITH_FEATURES = (
     "TOPIC_FEATURES['retention.ms=555555'] = Feature(5, 'test'); "
     "TOPIC_FEATURES['retention.ms=666666'] = Feature(6, 'test'); "
     "TOPIC_FEATURES['retention.ms=777777'] = Feature(7, 'test'); "
-    f"TOPIC_FEATURES['retention.ms=888888'] = Feature(8, 'test'); {RUN_CLI}"
+    "TOPIC_FEATURES['retention.ms=888888'] = Feature(8, 'test'); "
+    f"TOPIC_FEATURES['retention.ms=999999'] = Feature(9, 'test'); {RUN_CLI}"
 )
 RUN_SAMPLE = f"import runpy; runpy.run_path({sample_data.__file__!r}, run_name='__main__')"
 
@@ -304,7 +306,9 @@ def test_mixed_cluster_stores_each_dead_letter_once(release, zookeeper, tmp_path
         assert admin.cluster_status().feature_level == 1
 
 
-@pytest.mark.parametrize("release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0"], indirect=True)
+@pytest.mark.parametrize(
+    "release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"], indirect=True
+)
 def test_transactions_and_scheduled_records_span_a_rolling_upgrade(links, zookeeper, tmp_path):
     programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
     options = {"transactional_id": "id", "transaction_timeout_ms": 120_000}
@@ -434,6 +438,7 @@ def test_old_client_gets_an_error_at_the_first_gap(release, tmp_path, group_id):
         ("0.5.0", 5, {"retention.ms": 555555}, {"retention.ms": 666666}),
         ("0.6.0", 6, {"retention.ms": 666666}, {"retention.ms": 777777}),
         ("0.7.0", 7, {"retention.ms": 777777}, {"retention.ms": 888888}),
+        ("0.8.0", 8, {"retention.ms": 888888}, {"retention.ms": 999999}),
     ],
     indirect=["release"],
 )
@@ -483,7 +488,14 @@ def test_release_runs_until_a_newer_feature_is_used(
 
 @pytest.mark.parametrize(
     ("release", "warns"),
-    [("0.3.0", True), ("0.4.0", False), ("0.5.0", False), ("0.6.0", False), ("0.7.0", False)],
+    [
+        ("0.3.0", True),
+        ("0.4.0", False),
+        ("0.5.0", False),
+        ("0.6.0", False),
+        ("0.7.0", False),
+        ("0.8.0", False),
+    ],
     indirect=["release"],
 )
 def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, warns, tmp_path, capfd):
@@ -583,7 +595,7 @@ def test_a_release_refuses_a_journal_until_it_is_replayed(release, replayed_by, 
         old.stop()
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0"], indirect=True)
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"], indirect=True)
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_release_replays_the_journal_after_a_crash(release, is_replaced, tmp_path):
     journal_files.copy_while_running(tmp_path)

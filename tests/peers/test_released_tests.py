@@ -40,6 +40,11 @@ PUBLIC_SINCE = {
         "tests/backup/test_selection.py",
         "tests/tiering/test_restore_stages.py",
     ),
+    "0.8.0": (
+        "tests/backup/test_restarting_workers.py",
+        "tests/cluster/test_client_rack.py",
+        "tests/queue/test_other_processes.py",
+    ),
 }
 MOVED = {
     "ringlog.client.group.failure_causes": "ringlog.client.group.failures.causes",
