@@ -133,6 +133,13 @@ groups:
         annotations:
           summary: "The backup has had no complete checkpoint for three intervals"
           description: "Run ringlog backup status, which gives the reason."
+      - alert: RinglogBackupNotExpiring
+        expr: max by (job) (ringlog_backup_expiry_suspended) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Nothing expires from the backup, so deleted records stay in the store"
+          description: "Run ringlog backup status, which gives the reason."
       - alert: RinglogTieringBehind
         expr: >-
           max by (job, topic) (ringlog_history_waiting_seconds) > on (job) group_left

@@ -13,18 +13,18 @@ A move to another disk is a copy too, so only an operator ends this, with a *cla
 from msgspec.structs import replace
 
 from ringlog.registry.backup_record import BackupRecord
-from ringlog.storage.portable import is_copy
+from ringlog.storage.portable import Place, is_copy
 
 CLONE_PREFIX = "clone-"
 """Begins the writer ids of a cluster that may be a clone."""
 MAX_PLACES = 64
 
 
-def with_place(record: BackupRecord, directory_id: str, place: str) -> BackupRecord:
+def with_place(record: BackupRecord, directory_id: str, place: Place) -> BackupRecord:
     """Return the record for a controller whose data directory is in this place."""
     places = dict(list(record.places.items())[-MAX_PLACES:])
-    was_copied = is_copy(places.pop(directory_id, place), place)
-    places[directory_id] = place
+    was_copied = is_copy(places.pop(directory_id, place.text), place)
+    places[directory_id] = place.text
     return replace(record, places=places, may_be_clone=record.may_be_clone or was_copied)
 
 

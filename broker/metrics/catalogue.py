@@ -141,6 +141,9 @@ METRICS = {
     # Backup. These are absent without the setting `object_store`.
     "backup_interval_seconds": Definition("The setting backup_interval_ms."),
     "backup_age_seconds": Definition("On the controller, the age of the last complete checkpoint."),
+    "backup_expiry_suspended": Definition(
+        "1 on the controller while the backup does not delete expired objects."
+    ),
     # Mirror. These are absent unless the cluster is part of a pair.
     "mirror_writable": Definition("1 if this broker accepts writes to mirrored topics."),
     "mirror_failover_ready": Definition("1 if the standby may take over automatically."),

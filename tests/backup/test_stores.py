@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import re
 import shutil
 import threading
@@ -16,7 +17,7 @@ from ringlog.copying.expiry import expire
 from ringlog.copying.formats import Checkpoint, Copy, Span, TopicBackup
 from ringlog.copying.stores import open_store
 from ringlog.registry.backup_record import BackupRecord
-from ringlog.storage.portable import place_of
+from ringlog.storage.portable import Place, place_of
 from ringlog.tools.bench.bucket import KEYS, Bucket
 from ringlog.tools.bench.scenarios.backup_expiry import expiry_requests
 from tests.backup.conftest import contents
@@ -24,6 +25,7 @@ from tests.backup.workloads import ask, between_reads, next_checkpoint
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.metrics.scraping import get
 
 
 @pytest.fixture
@@ -123,26 +125,79 @@ def test_a_clone_needs_no_consent_in_an_empty_store(site):
         assert not site.now(clone)["is_shared"]
 
 
-@pytest.mark.parametrize("change", ["mount point", "permissions", "inode", "copy"])
-def test_only_a_copy_of_the_data_directory_stops_the_expiry(site, monkeypatch, change):
+def change_owner(folder):
+    for path in folder.rglob("*"):
+        os.chown(path, os.getuid(), os.getgid())
+
+
+def is_expiry_suspended(broker):
+    page = get(str(broker.server.metrics_endpoint), "/metrics")[1]
+    return bool(float(re.search(r"\nringlog_backup_expiry_suspended (\S+)", page)[1]))
+
+
+@pytest.mark.parametrize(
+    ("change", "is_copy"),
+    [
+        ("path", False),
+        ("owner", False),
+        ("path and owner", False),
+        ("inode", False),
+        ("copy", True),
+        ("hard links", True),
+        ("path and owner of a volume's root", True),
+        ("copy that gets the same inode", True),
+    ],
+)
+def test_only_a_copy_of_the_data_directory_stops_the_expiry(site, monkeypatch, change, is_copy):
     with monkeypatch.context() as patch:
         if change == "inode":  # some network and FUSE file systems number them anew at each mount
             patch.setattr(
                 "ringlog.broker.server.place_of",
-                lambda *names: re.sub(r" \d+ ", " 1 ", place_of(*names)),
+                lambda *names: Place(re.sub(r" \d+ ", " 1 ", place_of(*names).text)),
             )
         with site.source() as source:
             site.now(source)
     folder = site.folder / "source"
-    if change == "mount point":
-        folder = folder.rename(site.folder / "elsewhere")
-    elif change == "permissions":
-        for path in folder.rglob("*"):
-            path.chmod(path.stat().st_mode)
-    elif change == "copy":
-        shutil.copytree(folder.rename(site.folder / "original"), folder)
-    with type(source)(folder, object_store=site.url) as broker:
-        assert site.now(broker)["is_shared"] == (change == "copy")
+    other = site.folder / "other"
+    if change == "path and owner" and not place_of(folder / "data", "broker.json").created_ns:
+        pytest.skip("this file system does not record when a file was created")
+    if "path" in change:
+        folder = folder.rename(other)
+    if "owner" in change:
+        change_owner(folder)
+    if "root" in change:  # a copy on another volume can look the same
+        monkeypatch.setattr("pathlib.Path.is_mount", lambda _: True)
+    if change == "copy":
+        shutil.copytree(folder.rename(other), folder)
+    if change == "hard links":
+        folder = shutil.copytree(folder, other, copy_function=os.link)
+    if change == "copy that gets the same inode":
+        shutil.copytree(folder, other)
+        folder = folder.rename(site.folder / "reused")
+        for path in [path for path in folder.rglob("*") if path.is_file()]:
+            path.unlink()
+        shutil.copytree(other, folder, dirs_exist_ok=True)
+    with type(source)(folder, object_store=site.url, metrics_listen="127.0.0.1:0") as broker:
+        code, text = site.run("backup", "now", "--full", "-b", broker.address)
+        assert (code, "deleted records stay in the store" in text) == (0, is_copy)
+        assert site.now(broker)["is_shared"] == is_copy
+        assert is_expiry_suspended(broker) == is_copy
+        assert site.run("backup", "claim", "--yes", "-b", broker.address)[0] == 0
+        assert not is_expiry_suspended(broker)
+
+
+def test_a_reset_asks_about_foreign_checkpoints_after_a_rename(site, monkeypatch):
+    with site.source() as source:
+        site.now(source)
+    clone = shutil.copytree(site.folder / "source", site.folder / "clone")
+    with type(source)(clone, object_store=site.url) as broker:
+        site.now(broker)
+    renamed = (site.folder / "source").rename(site.folder / "renamed")
+    change_owner(renamed)
+    with type(source)(renamed, object_store=site.url) as broker:
+        monkeypatch.setattr("sys.stdin", io.StringIO("n\n"))
+        code, text = site.run("backup", "reset", "-b", broker.address)
+        assert (code, "does not remember writing" in text) == (1, True)
 
 
 def test_uploads_overlap_and_no_checkpoint_lists_a_pack_that_failed(site, monkeypatch):
@@ -178,11 +233,16 @@ def test_a_refused_deletion_is_reported_until_it_succeeds(site):
         with site.source(backup_retention_ms=1_000) as source:
             until(lambda: site.now(source)["problems"])
             assert "AccessDenied" in site.now(source)["problems"][0]
-        with site.source(backup_retention_ms=1_000) as source, Admin(source.address) as admin:
+        with (
+            site.source(backup_retention_ms=1_000, metrics_listen="127.0.0.1:0") as source,
+            Admin(source.address) as admin,
+        ):
             assert "AccessDenied" in site.now(source)["problems"][0]
+            assert is_expiry_suspended(source)
             until(lambda: any("cannot delete" in one for one in admin.cluster_status().warnings))
             bucket.may_delete = True
             until(lambda: not site.now(source)["problems"])
+            assert not is_expiry_suspended(source)
 
 
 def test_checkpoints_continue_while_a_deletion_hangs(site, monkeypatch):

@@ -256,6 +256,16 @@ def test_only_a_long_pause_raises_an_alert(programs, tmp_path):
     evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
 
 
+def test_a_backup_that_does_not_expire_raises_an_alert(programs, tmp_path):
+    series = {
+        'ringlog_backup_expiry_suspended{job="copied", instance="controller"}': "1+0x20",
+        'ringlog_backup_expiry_suspended{job="copied", instance="other"}': "0+0x20",
+        'ringlog_backup_expiry_suspended{job="claimed"}': "1+0x15 0+0x5",
+    }
+    expected = firing_by("job", "20m", '{job="copied"}')
+    evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
+
+
 def test_lost_records_are_critical_unless_the_group_is_abandoned(programs, tmp_path):
     members = {"busy": "1+0x1500", "crashed": "1+0x1200 0+0x300", "it's old": "1 0+0x1500"}
     series = {}

@@ -10,6 +10,7 @@ from ringlog.broker.tiering.reads import FAILURE_MS
 from ringlog.client import Admin
 from ringlog.client.errors import PartitionDamaged
 from ringlog.copying.archive import Archive, StoreFailed
+from ringlog.storage.portable import Place
 from tests.backup.conftest import contents, flip
 from tests.backup.workloads import ask, next_checkpoint
 from tests.fixtures.broker import InProcessBroker
@@ -100,7 +101,7 @@ def test_the_records_of_a_copy_are_listed_and_never_served(site, records, expire
 def test_a_clone_deletes_nothing_that_the_original_needs(site, monkeypatch, request, sign):
     is_snapshot = sign != "copied or moved"
     if is_snapshot:
-        monkeypatch.setattr("ringlog.broker.server.place_of", lambda *_: "the same")
+        monkeypatch.setattr("ringlog.broker.server.place_of", lambda *_: Place("the same"))
     records = request.getfixturevalue("records")
     before = packs(site)
     with staging(site, backup_retention_ms=1000) as clone:

@@ -150,6 +150,11 @@ def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: b
     """
     found = _await_checkpoint(bootstrap_servers, BackupRequest(is_full=full), timeout)
     _print_status(found, as_json=as_json)
+    if full and found.is_shared:
+        _warn(
+            "the earlier copies will not expire, so deleted records stay in the store; "
+            "once no other cluster needs this store, run ringlog backup claim"
+        )
 
 
 @command.command()

@@ -18,6 +18,7 @@ from ringlog.registry import model
 from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.errors import ChangeUnknown
 from ringlog.registry.interface import Registry
+from ringlog.storage.portable import Place
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.events import Kind
@@ -46,7 +47,7 @@ class Connections:
         assert self.broker.context is not None
         registry = cast("Registry", _Registry(self))
         context = dataclasses.replace(self.broker.context, registry=registry)
-        BackupAgent(context, cast("Client", self), self.objects, self.threads).start()
+        BackupAgent(context, cast("Client", self), self.objects, self.threads, Place()).start()
 
     def step(self, what: str, *, writes: bool = False) -> None:
         """Block until a request arrives."""
