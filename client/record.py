@@ -5,9 +5,6 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from ringlog.client import kafka_names
-from ringlog.client.kafka_hints import with_kafka_hints
-
 if TYPE_CHECKING:
     import typing_extensions
 
@@ -33,7 +30,6 @@ class Origin(NamedTuple):
     """The offset of the original record."""
 
 
-@with_kafka_hints(kafka_names.RECORD)
 class Record(msgspec.Struct, Generic[V_co], gc=False, frozen=True):
     """A record received by a consumer. `Record[Order]` is one whose value is an `Order`.
 

@@ -2,6 +2,9 @@
 
 Importing an old path gives the module at its new path. Where the old path still exists, usually
 as a package, it forwards lookups of the names that it has lost with `forward_attributes`.
+
+Type checkers run no import hook, and pyright warns of a stub without a source file. So an old path
+that the manual names has a small file, which calls `replace_module`.
 """
 
 import importlib
@@ -54,7 +57,7 @@ class MovedModuleImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         """Register the current module under the old path too."""
-        sys.modules[module.__name__] = importlib.import_module(MOVED[module.__name__])
+        replace_module(module.__name__)
 
     def get_code(self, fullname: str) -> CodeType | None:
         """Return the current module's code, so that `python -m OLD_PATH` runs it."""
@@ -62,6 +65,11 @@ class MovedModuleImporter:
         assert spec is not None
         assert isinstance(spec.loader, SourceFileLoader)
         return spec.loader.get_code(spec.name)
+
+
+def replace_module(old: str) -> None:
+    """Make the import of `old`, which is under way, give the module at `MOVED[old]`."""
+    sys.modules[old] = importlib.import_module(MOVED[old])
 
 
 def forward_attributes(old: str) -> Callable[[str], object]:

@@ -18,7 +18,7 @@ from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.admin.sync import Admin, make_id
 from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.aio.operations import run
-from ringlog.client.kafka_hints import with_kafka_hints
+from ringlog.client.kafka_hints import with_attribute_hints, with_keyword_hints
 from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.network.operations import Steps
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
@@ -48,7 +48,8 @@ def _async_method(
     return call
 
 
-@with_kafka_hints(kafka_names.EVERY_CLIENT, kafka_names.ADMIN)
+@with_attribute_hints(kafka_names.EVERY_CLIENT, kafka_names.ADMIN)
+@with_keyword_hints(kafka_names.EVERY_CLIENT, kafka_names.ADMIN)
 class AsyncAdmin(NotCopyable):
     """Asyncio admin client. It belongs to one event loop and works as a context manager.
 

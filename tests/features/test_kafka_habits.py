@@ -1,9 +1,12 @@
-"""Each name in the table of Kafka's names raises Python's usual error, with the remedy."""
+"""Each name in the table of Kafka's names raises Python's usual error, most with the remedy."""
 
 import asyncio
+import dataclasses
 import inspect
+import pydoc
 import re
 import threading
+import typing
 from unittest import mock
 
 import pytest
@@ -16,6 +19,16 @@ TABLES = {
     "BatchProducer": kafka_names.PRODUCER,
     "Consumer": kafka_names.CONSUMER,
     "Admin": kafka_names.ADMIN,
+}
+MEMBERS = {
+    **{
+        prefix + name: (kafka_names.EVERY_CLIENT, table)
+        for prefix in ("", "Async")
+        for name, table in TABLES.items()
+    },
+    "Delivery": (kafka_names.DELIVERY,),
+    "AsyncDelivery": (kafka_names.DELIVERY,),
+    "Record": (kafka_names.RECORD,),
 }
 
 
@@ -33,20 +46,61 @@ def use(client, name):
 def test_the_error_names_the_remedy(kind, prefix):
     client = getattr(ringlog, prefix + kind)(bootstrap_servers="127.0.0.1:1")
     for name, advice in kafka_names.by_name(kafka_names.EVERY_CLIENT, TABLES[kind]).items():
-        with pytest.raises(TypeError if "=" in name else AttributeError, match=re.escape(advice)):
+        expected = re.escape(advice) if "=" in name or kind == "Admin" else f"no attribute '{name}'"
+        with pytest.raises(TypeError if "=" in name else AttributeError, match=expected):
             use(client, name)
         assert name not in dir(client)
 
 
-def test_classes_deliveries_and_records(broker):
+def test_the_error_for_a_class_names_the_remedy():
     with pytest.raises(AttributeError, match="Use `BatchProducer`"):
         ringlog.KafkaProducer()
-    with pytest.raises(AttributeError, match="`poll` raises errors"):
-        ringlog.Record().error()
-    with ringlog.Admin(broker.address) as admin, ringlog.BatchProducer(broker.address) as producer:
-        admin.create_topic("t")
-        with pytest.raises(AttributeError, match="Use `result"):
-            producer.send("t", b"").get()
+
+
+@pytest.mark.parametrize("name", MEMBERS)
+def test_a_class_shows_only_the_members_that_it_has(name):
+    kind = getattr(ringlog, name)
+    manual = pydoc.render_doc(kind, renderer=pydoc.plaintext)
+    for missing in [one for one in kafka_names.by_name(*MEMBERS[name]) if "=" not in one]:
+        assert not hasattr(kind, missing)
+        assert missing not in dir(kind)
+        assert not hasattr(mock.Mock(spec=kind), missing)
+        assert not re.search(rf"^ \|  {missing}\b( =|\(|$)", manual, re.MULTILINE)
+        protocol = type(typing.Protocol)("Kafka", (typing.Protocol,), {missing: lambda self: None})
+        assert not issubclass(kind, typing.runtime_checkable(protocol))
+
+
+@pytest.mark.parametrize("name", [name for name in MEMBERS if "Admin" not in name])
+def test_no_getattr_slows_down_the_path_of_a_record(name):
+    assert not hasattr(getattr(ringlog, name), "__getattr__")
+
+
+def test_a_dataclass_field_may_have_a_kafka_name():
+    @dataclasses.dataclass
+    class Service(ringlog.Consumer):
+        topics: list
+        name: str
+
+    assert Service(["orders"], "billing").topics == ["orders"]
+
+
+def test_advice_hides_neither_a_later_base_nor_the_error_of_a_property():
+    class Settings:
+        def __getattr__(self, name):
+            return name.upper()
+
+    class Configured(ringlog.Admin, Settings):
+        pass
+
+    class Broken(ringlog.Admin):
+        @property
+        def start(self):
+            return self.misspelled
+
+    with Configured("127.0.0.1:1") as configured, Broken("127.0.0.1:1") as broken:
+        assert configured.start == "START"
+        with pytest.raises(AttributeError, match="'misspelled'"):
+            _ = broken.start
 
 
 def test_an_application_may_have_those_names():

@@ -99,7 +99,8 @@ children and at the end of `asyncio.run`. It has these limits:
 ## Public API
 
 The following names are public, and later releases keep them working. **All other modules and names
-are internal** and may change or move in any release.
+are internal** and may change or move in any release. The public names have type annotations, which
+mypy and pyright find without any configuration.
 
 1. Every name in `ringlog.client.__all__`. The names in `ringlog.client.tracing` are public too, and
    [Operations](../operations/operations.md#tracing) describes them.

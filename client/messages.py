@@ -1,0 +1,10 @@
+"""The public import path of `ringlog.client.protocol.messages`."""
+
+from typing import TYPE_CHECKING
+
+from ringlog._moved import replace_module
+
+if TYPE_CHECKING:
+    from ringlog.client.protocol.messages import *  # noqa: F403  what replaces this module
+else:
+    replace_module(__name__)
