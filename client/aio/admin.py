@@ -21,9 +21,9 @@ from ringlog.client.aio.operations import run
 from ringlog.client.kafka_hints import with_attribute_hints, with_keyword_hints
 from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.network.operations import Steps
+from ringlog.client.runtime import default_cluster
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import CredentialsSource, credentials_from
-from ringlog.client.runtime.default_cluster import tracked
 from ringlog.client.runtime.no_copy import NotCopyable
 
 P = ParamSpec("P")
@@ -82,18 +82,27 @@ class AsyncAdmin(NotCopyable):
         Raises:
             InvalidArgument: An address or setting is invalid.
         """
-        arguments = tracked(locals())
-        self._client = AsyncClient(
-            ClientConfig(
-                bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
-                client_id=client_id,
-                credentials=credentials_from(arguments["credentials"], os.environ),
-                request_timeout_ms=request_timeout_ms,
-                bootstrap_timeout_ms=bootstrap_timeout_ms,
-                connect_timeout_ms=connect_timeout_ms,
-            )
+        connections = ClientConfig(
+            bootstrap_addresses(bootstrap_servers, os.environ),
+            client_id=client_id,
+            credentials=credentials_from(credentials, os.environ),
+            request_timeout_ms=request_timeout_ms,
+            bootstrap_timeout_ms=bootstrap_timeout_ms,
+            connect_timeout_ms=connect_timeout_ms,
         )
-        self._calls = AdminCalls(request_timeout_ms, monotonic_ms, make_id, wall_ms)
+        connections = default_cluster.resolve(bootstrap_servers, connections)
+        self._open_client(connections)
+        default_cluster.track(self, bootstrap_servers, connections)
+
+    def _open_client(self, connections: ClientConfig) -> None:
+        self._client = AsyncClient(connections)
+        self._calls = AdminCalls(connections.request_timeout_ms, monotonic_ms, make_id, wall_ms)
+
+    def _reconnect_to(self, connections: ClientConfig) -> bool:
+        """See `default_cluster.Movable`."""
+        self._client.end_from_any_thread()
+        self._open_client(connections)
+        return True
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():

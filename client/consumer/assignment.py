@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from operator import methodcaller
 
 from msgspec import structs
 
@@ -30,7 +31,8 @@ from ringlog.client.runtime.config import check_functions
 from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
-Subscription = tuple[Topics, Callback | None, Callback | None]
+Selection = Callable[["Assignment"], Operation[None]]
+"""A call of `subscribe` or `assign` that can be made later, or on another `Assignment`."""
 
 
 class Assignment:
@@ -46,8 +48,8 @@ class Assignment:
         self._prefetched = parts.prefetched
         self._lookups, self._positions, self._awaits = lookups, positions, awaits
         self._on_revoke: Callback | None = None
-        self.subscription: Subscription | None = None
-        """The arguments of the latest `subscribe`."""
+        self.selection: Selection | None = None
+        """Repeats the latest `subscribe` or `assign`."""
 
     def subscribe(
         self, topics: Topics, on_assign: Callback | None, on_revoke: Callback | None
@@ -56,7 +58,7 @@ class Assignment:
         pattern = topics if isinstance(topics, re.Pattern) else None
         names = () if pattern else topic_names(topics)
         check_functions(awaited=self._awaits, on_assign=on_assign, on_revoke=on_revoke)
-        self.subscription = (pattern or names, on_assign, on_revoke)
+        self.selection = methodcaller("subscribe", pattern or names, on_assign, on_revoke)
         if pattern is not None:
             self._check_open()
             timeout_ms = self._client.config.request_timeout_ms
@@ -116,6 +118,7 @@ class Assignment:
                 "assign() cannot be used with a group, because the group assigns the partitions",
                 hint="call subscribe() instead, or omit group_id",
             )
+        self.selection = methodcaller("assign", wanted)
         yield from self._lookups.check_partitions(wanted)
         yield from self._assign(wanted, (), None, None)
 

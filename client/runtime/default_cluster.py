@@ -1,43 +1,69 @@
-"""Know the clients that named no address, so that the pytest fixtures can move them.
+"""Know the clients that named no address, so that `ringlog.testing` can move them.
 
 Such a client reads the environment when it is created, which may be long before a test starts its
-broker. `ringlog.testing.redirect` does the moving.
+broker. A constructor passes its settings through `resolve`, and calls `track` when it is complete.
+`ringlog.testing.redirect` does the moving.
 """
 
 import os
 import weakref
-from collections.abc import Mapping
-from typing import Any
+from dataclasses import replace
+from typing import Protocol
 
 from ringlog.client.default_address import DefaultAddress
-from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, DEFAULT_BOOTSTRAP
-from ringlog.client.runtime.credentials import CREDENTIALS_VARIABLE
+from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, ClientConfig
 
-clients: "weakref.WeakValueDictionary[int, Any]" = weakref.WeakValueDictionary()
+RECONNECT_CLOSE_S = 1.0
+"""How long a client waits for its old cluster before it moves."""
+
+
+class Movable(Protocol):
+    """A client that a test can move to another cluster."""
+
+    def _reconnect_to(self, connections: ClientConfig) -> bool:
+        """Close the client, and have its next call connect with `connections`.
+
+        Its producer id, metadata and positions belong to the old cluster, and are dropped. A closed
+        client opens again. Return False, and change nothing, if another thread or task is reading
+        from it. This never calls a subclass's `close`, which may release what only that subclass's
+        constructor makes.
+        """
+
+
+redirects: dict[str, ClientConfig] = {}
+"""The address and key of each test's brokers to which clients are redirected, innermost last."""
+_clients: dict[int, tuple["weakref.ref[Movable]", ClientConfig]] = {}
 """By `id`, because an application's subclass may not be hashable."""
-fixtures: list[str] = []
-"""The addresses of the active fixtures."""
 
 
-def at_fixture(address: str) -> dict[str, object]:
-    """Return the arguments for a fixture's brokers, which have no keys and no second site."""
-    return {"bootstrap_servers": address, "credentials": "", "standby_servers": None}
+def resolve(servers: object, connections: ClientConfig) -> ClientConfig:
+    """Return the settings for a new client, whose `bootstrap_servers` argument was `servers`."""
+    target = redirects.get(os.environ.get(BOOTSTRAP_VARIABLE, ""))
+    if target is None or not _is_default(servers):
+        return connections
+    # Pub/sub may have read the address and the key from the environment before the test began.
+    is_outdated = connections.bootstrap != target.bootstrap
+    if is_outdated or target.credentials is None:
+        return replace(connections, bootstrap=target.bootstrap, credentials=target.credentials)
+    return connections
 
 
-def tracked(arguments: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Take the `locals()` of a client's constructor, and return the arguments for it to use."""
-    servers = arguments["bootstrap_servers"]
-    if not isinstance(servers, DefaultAddress | None):
-        return arguments
-    current = os.environ.get(BOOTSTRAP_VARIABLE) or DEFAULT_BOOTSTRAP
-    used = dict(arguments)
-    client = used.pop("self")
-    if current in fixtures:
-        used |= at_fixture(current)
-    resolved = used | {"bootstrap_servers": str(used["bootstrap_servers"] or current)}
-    if used.get("credentials") is None:
-        resolved["credentials"] = os.environ.get(CREDENTIALS_VARIABLE, "")
-    # They are kept on the client, since a serializer among them may refer back to it.
-    vars(client)["_first_arguments"] = resolved
-    clients[id(client)] = client
-    return used
+def track(client: Movable, servers: object, connections: ClientConfig) -> None:
+    """Remember a client and its first settings, unless `servers` names an address."""
+    if _is_default(servers):
+        key = id(client)
+        forget = _clients.pop  # module globals may be cleared before the client is collected
+        _clients[key] = (weakref.ref(client, lambda _: forget(key, None)), connections)
+
+
+def tracked_clients() -> list[tuple[Movable, ClientConfig]]:
+    """Return each living client with the settings that it was created with."""
+    return [
+        (client, connections)
+        for reference, connections in _clients.copy().values()
+        if (client := reference()) is not None
+    ]
+
+
+def _is_default(servers: object) -> bool:
+    return isinstance(servers, DefaultAddress | None)

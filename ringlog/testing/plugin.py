@@ -4,6 +4,7 @@ pytest loads this module in every run where ringlog is installed, so it imports 
 ringlog until a test asks for a fixture.
 """
 
+import logging
 from contextlib import ExitStack
 from typing import Any, cast
 
@@ -30,9 +31,22 @@ def ringlog_cluster(request: pytest.FixtureRequest) -> "testing.LocalCluster":
 
 @pytest.fixture(autouse=True)
 def _ringlog_first(request: pytest.FixtureRequest) -> None:
-    """Start a test's brokers first and stop them last, as its other fixtures may use clients."""
+    """Start a test's brokers first and stop them last, as its other fixtures may use clients.
+
+    A failure to start is not raised here, because a fixture that comes before ours may skip the
+    test, or provide what is missing. Ours then tries again in its own turn.
+    """
     for name in _fixtures_of(request.node):
-        _activate(request, name)
+        try:
+            _activate(request, name)
+        except testing.StartFailed as error:
+            from ringlog.tools.launch.ports import HOST, free_port
+
+            logging.getLogger("ringlog.testing").warning("%s did not start: %s", name, error)
+            # Until then, the other fixtures must not reach the cluster of the shell.
+            nowhere = f"{HOST}:{free_port()}"
+            _redirect(request, nowhere)
+            _set_environment(request, nowhere)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -58,10 +72,8 @@ def _fixtures_of(item: pytest.Item) -> list[str]:
 
 def _activate(request: pytest.FixtureRequest, name: str) -> object:
     """Start a fixture's servers unless they are running, and name them in the environment."""
-    from ringlog.testing.redirect import redirected
-
-    # Another fixture may change the variables in between. One patcher undoes all of that in order.
-    monkeypatch = request.getfixturevalue("monkeypatch")
+    # Requested first, so that the variables are restored only after the servers have stopped.
+    request.getfixturevalue("monkeypatch")
     running = request.node.stash.setdefault(_SERVERS, {})
     if name not in running:
         folder = request.getfixturevalue("tmp_path_factory").mktemp("ringlog")
@@ -72,8 +84,22 @@ def _activate(request: pytest.FixtureRequest, name: str) -> object:
         else:
             running[name] = stack.enter_context(testing.LocalCluster(3, directory=folder))
         stack.callback(running.pop, name)
-        request.config.stash[_HAS_MOVED_CLIENTS] = True
-        stack.enter_context(redirected(running[name].address))
-    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", running[name].address)
-    monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
+        _redirect(request, running[name].address)
+    _set_environment(request, running[name].address)
     return running[name]
+
+
+def _redirect(request: pytest.FixtureRequest, address: str) -> None:
+    from ringlog.testing.redirect import redirected
+
+    request.config.stash[_HAS_MOVED_CLIENTS] = True
+    stack = ExitStack()
+    request.addfinalizer(stack.close)
+    stack.enter_context(redirected(address))
+
+
+def _set_environment(request: pytest.FixtureRequest, address: str) -> None:
+    # Another fixture may change the variables in between. One patcher undoes all of that in order.
+    monkeypatch = request.getfixturevalue("monkeypatch")
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", address)
+    monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
