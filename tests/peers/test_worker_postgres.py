@@ -2,19 +2,14 @@
 
 import os
 import re
-import shutil
 import subprocess
 import sys
-import tempfile
-from pathlib import Path
 
 import pytest
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.clients import make_topic
 from tests.fixtures.paths import ROOT
-from tests.fixtures.software import require
 from tests.fixtures.waiting import until
 from tests.kit.test_worker import Shop
 
@@ -46,27 +41,6 @@ async def with_asyncpg(number: int):
 """
 
 
-@pytest.fixture(scope="module")
-def postgres():
-    """Yield a server's URL, and a function that runs a command of pg_ctl on it."""
-    require("postgresql")
-    program = max(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
-    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
-    port = free_port()
-    with tempfile.TemporaryDirectory() as folder:
-
-        def control(action, options=f"-h {HOST} -p {port} -k {folder}"):
-            command = [program, action, "-D", "data", "-l", "log", "-o", options]
-            subprocess.run(command, cwd=folder, user=user, check=True)
-
-        if user:
-            shutil.chown(folder, user)
-        control("init", "-U test -A trust --no-sync")
-        control("start")
-        yield f"postgresql://test@{HOST}:{port}/postgres", control
-        control("stop")
-
-
 @pytest.mark.parametrize(
     ("arguments", "jobs"),
     [
@@ -76,18 +50,18 @@ def postgres():
     ],
 )
 def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, jobs):
-    url, control = postgres
+    url = postgres.new_database()
     shop = Shop(tmp_path, broker.address)
     with (tmp_path / "shop.py").open("a") as module:
         module.write(f"URL = {url!r}\n{FUNCTIONS}")
     shop.send(0)
     with shop.worker(*arguments), BatchProducer(shop.address) as producer:
         until(lambda: shop.lines("done"))
-        control("stop")
+        postgres.stop()
         for number in range(jobs):
             producer.send(shop.name, b"%d" % (number + 1))
         until(lambda: len(shop.lines("started")) > 3)
-        control("start")
+        postgres.start()
         until(lambda: len(set(shop.lines("done"))) == jobs + 1)
     assert shop.dead_letters() == 0
 
@@ -95,7 +69,7 @@ def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, job
 def test_the_guide_loads_every_good_row_through_a_restart(tmp_path, broker, postgres):
     import psycopg
 
-    url, control = postgres
+    url = postgres.new_database()
 
     def query(text):
         with psycopg.connect(url) as database:
@@ -119,9 +93,9 @@ def test_the_guide_loads_every_good_row_through_a_restart(tmp_path, broker, post
         process = subprocess.Popen([sys.executable, "-c", program], env=variables, stderr=file)
     try:
         until(lambda: query("SELECT id FROM orders LIMIT 1"))
-        control("stop")
+        postgres.stop()
         until(lambda: "has paused" in log.read_text())
-        control("start")
+        postgres.start()
         assert process.wait(600) == 0
     finally:
         process.kill()

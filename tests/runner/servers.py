@@ -51,11 +51,21 @@ def unpack_programs(package, folder):
         script.chmod(0o755)
 
 
+def unpack_postgres(package, folder):
+    """Unpack PostgreSQL, whose programs `tests/fixtures/postgres.py` runs."""
+    downloads.from_apt(folder, package, with_dependencies=True)
+    if not any(folder.glob("usr/lib/postgresql/*/bin/pg_ctl")):
+        raise FileNotFoundError("it has no pg_ctl")
+
+
 def provide(package):
     """Unpack a package unless it is in the cache, and return the command that selects it."""
     if package == "libzookeeper-java":
         folder = downloads.cached(CACHED_ZOOKEEPER, zookeeper_from_apt)
         return f"export ZOOKEEPER_HOME={quote(folder)}"
+    if package == "postgresql":
+        unpack = partial(unpack_postgres, package)
+        return f"export TEST_POSTGRES_ROOT={quote(downloads.cached(package, unpack))}"
     if package == "default-jre-headless":
         folder = downloads.cached(CACHED_JAVA, java_from_apt)
     else:
