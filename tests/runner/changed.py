@@ -28,6 +28,7 @@ FEATURES = {
     "tests/crash/": r"^storage/",
     "tests/failures/": r"^client/group/",
     "tests/features/": r"^client/(admin|aio|consumer|fetch|producer)/",
+    "tests/frameworks/": r"frameworks|handler_context|worker_t|^tools/cli/worker/",
     "tests/jobs/": r"^tools/cli/records/(?!consume|export|output)",
     "tests/kit/": r"^examples/|^ringlog/(testing|envelope|idempotency)|^tools/cli/worker/",
     "tests/native_transactions/": r"transaction",

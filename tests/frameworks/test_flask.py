@@ -1,0 +1,153 @@
+"""Handlers inside their caller's Flask context."""
+
+import sqlite3
+import threading
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+import sqlalchemy
+from flask import Flask, g
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.orm import scoped_session, sessionmaker
+
+from ringlog.client import Admin, RejectRecord
+from tests.fixtures.clients import consumer_of, make_topic
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
+
+
+@pytest.fixture
+def shop(tmp_path):
+    """A Flask application with a table of orders, whose context is active."""
+    app = Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{tmp_path}/shop.db"
+    database = SQLAlchemy(app)
+
+    class Order(database.Model):
+        id = database.Column(database.Integer, primary_key=True)
+
+    def stored():
+        with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
+            return [number for (number,) in connection.execute('SELECT id FROM "order" ORDER BY 1')]
+
+    with app.app_context():
+        database.create_all()
+        yield SimpleNamespace(app=app, database=database, Order=Order, stored=stored)
+        database.session.close()
+        database.engine.dispose()
+
+
+def run(broker, handle, records, concurrency=1):
+    """Give each record one attempt, and return the numbers of the dead letters."""
+    make_topic(broker.address, "t", records=records)
+    with consumer_of(broker.address, "t", group_id="g", max_attempts=1) as consumer:
+        consumer.run(handle, concurrency, until_end=True)
+    with Admin(broker.address) as admin:
+        return sorted(int(letter.record.value) for letter in admin.list_dead_letters("t", "g"))
+
+
+def test_one_threads_rollback_keeps_anothers_row(broker, shop):
+    session, together = shop.database.session, threading.Barrier(2, timeout=WAIT_TIMEOUT_S)
+
+    def handle(record):
+        if record.offset == 1:
+            session.add(shop.Order(id=1))
+        together.wait()
+        if record.offset == 0:
+            session.rollback()
+        together.wait()
+        if record.offset == 1:
+            session.commit()
+
+    make_topic(broker.address, "t", records=2)
+    with consumer_of(broker.address, "t", group_id="g") as consumer:
+        consumer.run(handle, 2, until_end=True)
+    assert shop.stored() == [1]
+
+
+@pytest.mark.parametrize("concurrency", [1, 3])
+def test_a_failed_commit_fails_only_its_record(broker, shop, concurrency):
+    session = shop.database.session
+    session.execute(sqlalchemy.insert(shop.Order).values(id=2))
+    session.commit()
+
+    def handle(record):
+        session.add(shop.Order(id=record.offset))
+        session.commit()
+
+    assert run(broker, handle, 20, concurrency) == [2]
+    assert shop.stored() == list(range(20))
+
+
+def test_the_next_call_does_not_commit_the_writes_of_a_rejected_record(broker, shop):
+    def handle(record):
+        shop.database.session.add(shop.Order(id=record.offset))
+        if record.offset == 1:
+            raise RejectRecord("no funds")
+        shop.database.session.commit()
+
+    assert run(broker, handle, 3) == [1]
+    assert shop.stored() == [0, 2]
+
+
+def test_a_single_thread_keeps_the_callers_objects_after_a_failure(broker, shop):
+    session = shop.database.session
+    g.first = shop.Order(id=100)
+    session.add(g.first)
+    session.commit()
+
+    def handle(record):
+        assert record.offset != 1
+        session.add(shop.Order(id=g.first.id + 1 + record.offset))
+        session.commit()
+
+    assert run(broker, handle, 3) == [1]
+    assert shop.stored() == [100, 101, 103]
+
+
+def test_the_teardown_ends_a_session_that_belongs_to_the_thread(broker, shop):
+    session, errors = scoped_session(sessionmaker(shop.database.engine)), []
+
+    @shop.app.teardown_appcontext
+    def end_session(error):
+        errors.append(type(error))
+        session.remove()
+
+    def handle(record):
+        session.add(shop.Order(id=max(1, record.offset)))
+        session.commit()
+
+    assert run(broker, handle, 4) == [1]
+    assert errors == [sqlalchemy.exc.IntegrityError]
+    assert shop.stored() == [1, 2, 3]
+
+
+@pytest.mark.parametrize("is_disconnected", [False, True])
+def test_a_connection_in_g_is_rolled_back_or_dropped(broker, shop, tmp_path, is_disconnected):
+    @shop.app.teardown_appcontext
+    def close(_):
+        if (connection := g.get("connection")) is not None:
+            connection.close()
+
+    def handle(record):
+        if "connection" not in g:
+            g.connection = sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)
+        g.connection.execute('INSERT INTO "order" VALUES (?)', [record.offset])
+        if record.offset == 1:
+            if is_disconnected:
+                g.connection.close()
+            raise ValueError
+        g.connection.commit()
+
+    assert run(broker, handle, 3) == [1]
+    assert shop.stored() == [0, 2]
+
+
+def test_a_teardown_that_raises_does_not_end_the_run(broker, shop, caplog):
+    @shop.app.teardown_appcontext
+    def fail(error):
+        if error is not None:
+            raise LookupError("no connection in g")
+
+    assert run(broker, lambda record: 1 / record.offset, 3) == [0]
+    assert "no connection in g" in caplog.text
