@@ -18,9 +18,11 @@ Validation also enforces these rules:
 
 import dataclasses
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 
+from ringlog._defaults import as_default, is_default
 from ringlog.broker.config.endpoint import (
     Endpoint,
     ZooKeeperAddress,
@@ -59,20 +61,16 @@ def setting(
     return dataclasses.field(default=default, metadata={"text": text, "is_path": is_path, **rules})
 
 
-class _Unset(int):
-    """A default that can be told apart from the same number given by an operator."""
-
-
 def type_of(field: "dataclasses.Field[Any]") -> type:
     """Return the type of a setting, which is the type of its default."""
-    return int if isinstance(field.default, _Unset) else type(field.default)
+    return type(field.default)
 
 
 def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
     """Raise ConfigError if `value` is not valid for `field`."""
     expected = type_of(field)
     # Compare exact types: bool is a subclass of int, but `max_topics = true` is a mistake.
-    if type(value) not in {expected, type(field.default)}:
+    if type(value) is not expected:
         raise ConfigError(
             f"{field.name} = {value!r} is {_describe_type(type(value))}; it "
             f"must be {_describe_type(expected)}",
@@ -564,7 +562,7 @@ class BrokerConfig:
         limits=(10, 86_400_000),
     )
     group_offsets_retention_ms: int = setting(
-        _Unset(604_800_000),
+        as_default(604_800_000),
         "Time without members after which a consumer group is idle. If you set it, even to the "
         "default, idle groups are deleted within 10 minutes. Otherwise they "
         "[keep their offsets](groups.md#idle-groups).",
@@ -617,6 +615,12 @@ class BrokerConfig:
         limits=(100, 600_000),
     )
 
+    def __reduce__(self) -> tuple[Callable[[], "BrokerConfig"], tuple[()]]:
+        """Leave marked defaults out of a pickle, where they would turn into given values."""
+        values = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
+        given = {name: value for name, value in values.items() if not is_default(value)}
+        return partial(type(self), **given), ()
+
     def __post_init__(self) -> None:
         """Validate each setting and the rules between settings, or raise ConfigError."""
         for field in dataclasses.fields(self):
@@ -663,7 +667,7 @@ class BrokerConfig:
     @property
     def deletes_idle_groups(self) -> bool:
         """Whether `group_offsets_retention_ms` was set."""
-        return not isinstance(self.group_offsets_retention_ms, _Unset)
+        return not is_default(self.group_offsets_retention_ms)
 
     @property
     def is_secured(self) -> bool:

@@ -10,7 +10,7 @@ import weakref
 from dataclasses import replace
 from typing import Protocol
 
-from ringlog.client.default_address import DefaultAddress
+from ringlog._defaults import is_default
 from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, ClientConfig
 
 RECONNECT_CLOSE_S = 1.0
@@ -39,7 +39,7 @@ _clients: dict[int, tuple["weakref.ref[Movable]", ClientConfig]] = {}
 def resolve(servers: object, connections: ClientConfig) -> ClientConfig:
     """Return the settings for a new client, whose `bootstrap_servers` argument was `servers`."""
     target = redirects.get(os.environ.get(BOOTSTRAP_VARIABLE, ""))
-    if target is None or not _is_default(servers):
+    if target is None or not _names_no_address(servers):
         return connections
     # Pub/sub may have read the address and the key from the environment before the test began.
     is_outdated = connections.bootstrap != target.bootstrap
@@ -50,7 +50,7 @@ def resolve(servers: object, connections: ClientConfig) -> ClientConfig:
 
 def track(client: Movable, servers: object, connections: ClientConfig) -> None:
     """Remember a client and its first settings, unless `servers` names an address."""
-    if _is_default(servers):
+    if _names_no_address(servers):
         key = id(client)
         forget = _clients.pop  # module globals may be cleared before the client is collected
         _clients[key] = (weakref.ref(client, lambda _: forget(key, None)), connections)
@@ -65,5 +65,5 @@ def tracked_clients() -> list[tuple[Movable, ClientConfig]]:
     ]
 
 
-def _is_default(servers: object) -> bool:
-    return isinstance(servers, DefaultAddress | None)
+def _names_no_address(servers: object) -> bool:
+    return servers is None or is_default(servers)

@@ -54,6 +54,8 @@ MOVED = {
     "delta.columns import Growth, sift": "delta.columns import Growth",
     'for module in ("producer", "consumer")': 'for module in ("producer", "record_iterator")',
     "failures.policy import MAX_PAUSE_MS": "config import MAX_PAUSE_MS",
+    "type(MAX_PAUSE_MS)(": '__import__("ringlog._defaults")._defaults.as_default(',
+    "str(getattr(Config(), host))": '"pulsar://localhost:6650"',
     # The stand-in for threading.Thread dropped the arguments, which handler threads now have.
     "def __init__(self, target, **_):": "def __init__(self, target, args=(), **_):",
     "self._work = target\n": "self._work = lambda: target(*args)\n",

@@ -91,7 +91,7 @@ def test_token_goes_to_the_default_host_only_with_the_default_admin_url(monkeypa
     monkeypatch.setitem(sys.modules, f"ringlog.pubsub.backends.{backend}", None)  # never connect
     parser = argparse.ArgumentParser()
     add_args(parser)
-    default = str(getattr(Config(), host))
+    default = "pulsar://localhost:6650"
     login = {"pubsub_backend": backend, secret: "hunter2"}
     for chosen in (login, vars(parser.parse_args([])) | login):
         caplog.clear()
