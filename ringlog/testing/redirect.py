@@ -3,17 +3,20 @@
 A client never changes clusters by itself, because its producer id, metadata and positions belong to
 one. So a move closes it, and it connects afresh at its next call.
 
-After a test, its clients keep the stopped fixture's address. A thread or a teardown that outlasts
-the test thus reaches nothing. They return only when a test without a fixture begins.
+After a pytest fixture, its clients keep the stopped fixture's address. A thread or a teardown that
+outlasts the test thus reaches nothing. They return only when a test without a fixture begins.
+Other test runners have no such hook, so `redirect=True` returns them at the end of its block.
 """
 
 import logging
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 
 from ringlog.client.runtime import default_cluster
-from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
+from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, ClientConfig, bootstrap_addresses
+from ringlog.client.runtime.credentials import CREDENTIALS_VARIABLE, credentials_from
 
 log = logging.getLogger("ringlog.testing")
 
@@ -33,26 +36,57 @@ def keeping_clients(address: str) -> Iterator[None]:
 
 
 @contextmanager
-def redirected(address: str) -> Iterator[None]:
-    """Have the clients use `address` during the block, and close their connections after it."""
-    target = ClientConfig(bootstrap_addresses(address, {}))
+def redirected(address: str, key_file: str = "", *, returns: bool = False) -> Iterator[None]:
+    """Have the clients use `address` during the block, and close their connections after it.
+
+    They then go to the brokers of an enclosing block. Without one, they keep `address`, unless
+    `returns` is true.
+    """
+    bootstrap = bootstrap_addresses(address, {})
+    target = ClientConfig(bootstrap, credentials=credentials_from(key_file, {}))
     default_cluster.redirects[address] = target
     try:
-        _move_all(target)
+        _move_all(target, also_those_of=bootstrap)
         yield
     finally:
         del default_cluster.redirects[address]
-        _move_all(target)
+        _move_all(_innermost() or (None if returns else target), also_those_of=bootstrap)
+
+
+@contextmanager
+def named_in_environment(address: str, key_file: str) -> Iterator[None]:
+    """Make these brokers the default of new clients and of subprocesses during the block."""
+    before = {name: os.environ.get(name) for name in (BOOTSTRAP_VARIABLE, CREDENTIALS_VARIABLE)}
+    _set_variables({BOOTSTRAP_VARIABLE: address, CREDENTIALS_VARIABLE: key_file or None})
+    try:
+        yield
+    finally:
+        _set_variables(before)
+
+
+def _set_variables(values: dict[str, str | None]) -> None:
+    for name, value in values.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
 
 
 def return_clients() -> None:
-    """Give each client the address and the key with which it was created."""
-    _move_all(None)
+    """Give each client its first address and key, unless a redirect is still in force."""
+    _move_all(_innermost())
 
 
-def _move_all(target: ClientConfig | None) -> None:
-    """Move the clients to the address and key of `target`, or with None to their first ones."""
-    of_others = set().union(*_running) - set(target.bootstrap if target else ())
+def _innermost() -> ClientConfig | None:
+    return next(reversed(default_cluster.redirects.values()), None)
+
+
+def _move_all(target: ClientConfig | None, also_those_of: tuple[str, ...] = ()) -> None:
+    """Move the clients to the address and key of `target`, or with None to their first ones.
+
+    Clients that were made for running local brokers stay, except for those of `also_those_of`.
+    """
+    of_others = set().union(*_running) - set(also_those_of)
     for client, first in default_cluster.tracked_clients():
         if of_others.issuperset(first.bootstrap):
             continue
