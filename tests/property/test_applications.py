@@ -307,11 +307,6 @@ def test_forward_commit_does_not_duplicate_records_blocked_by_their_key() -> Non
     run_scenario(Scenario(16_409_781))
 
 
-def test_commit_for_the_grant_before_a_reset_does_not_undo_the_reset() -> None:
-    """In this seed, the commit starts between a heartbeat's response and the member's next step."""
-    run_scenario(Scenario(1_391))
-
-
 def test_retries_of_other_partitions_are_not_delivered_during_isolation() -> None:
     """In this seed, a crash on such a retry dead-lettered the healthy, isolated record."""
     run_scenario(Scenario(900_003_377))

@@ -1,8 +1,9 @@
 """A simulated application that consumes as a member of a group.
 
-The application takes records, spends time on each one and acknowledges it. Eventually it closes or
-crashes. The group, fetch and acknowledgement code underneath is the production code. Every
-acknowledgement that the consumer accepts is reported to the checker within the same event.
+The application takes records, spends time on each one and acknowledges it, or commits the offsets
+after a whole poll. Eventually it closes or crashes. The group, fetch and acknowledgement code
+underneath is the production code. Every acknowledgement that the consumer accepts is reported to
+the checker within the same event.
 """
 
 import random
@@ -14,11 +15,14 @@ from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.record_decoder import RecordDecoder
+from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.membership import Member, MemberState
 from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.network.operations import Steps
+from ringlog.client.network.requests import Request, Response
 from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED
 from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
@@ -28,7 +32,7 @@ from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.full_scan import ScannedCore
 from ringlog.tools.simulator.cluster.group_invariants import GroupChecker
-from ringlog.tools.simulator.cluster.group_model import Key
+from ringlog.tools.simulator.cluster.group_model import BY_MEMBER, Key
 from ringlog.tools.simulator.violation import Violation
 
 CLOSE_TIMEOUT_US = 6_000_000
@@ -51,6 +55,11 @@ class ConsumeStyle(Enum):
     POLL = auto()
     POLL_SHUFFLED = auto()
     ITERATE = auto()
+    COMMIT_OFFSETS = auto()
+    """It acks nothing, and commits the offset after each partition's last record of a poll."""
+
+
+ACKING_STYLES = (ConsumeStyle.POLL, ConsumeStyle.POLL_SHUFFLED, ConsumeStyle.ITERATE)
 
 
 class _Consumer(ConsumerCore):
@@ -103,6 +112,16 @@ class _Consumer(ConsumerCore):
         assert self._group is not None, "the consumer must have a group"
         self._group.driver.note_request()
 
+    def commit_steps(
+        self, offsets: dict[TopicPartition, int], clock_ms: Callable[[], int]
+    ) -> Steps[None]:
+        """Return the requests of `commit(offsets)`."""
+        assert self._group is not None, "the consumer must have a group"
+        try:
+            yield from self._group.commit_at(offsets, BY_MEMBER, clock_ms)
+        finally:
+            self._group.wake()
+
 
 class GroupMember:
     """One group member and the application that drives it.
@@ -150,6 +169,10 @@ class GroupMember:
         self._consumer = _Consumer(client, config, rng)
         self.core = self._consumer.core
         self._work: deque[Record] = deque()
+        self._polled: list[Record] = []
+        self._polled_as = ""
+        """The member id at the time of the last poll."""
+        self.core.in_flight.timeouts.waits_for_commit = style is ConsumeStyle.COMMIT_OFFSETS
         self._is_busy = False
         self._is_closing = False
         self._flushing: dict[TopicPartition, int] = {}
@@ -253,6 +276,9 @@ class GroupMember:
             self._delivered_ms[record.topic, record.partition, record.offset] = self._now_ms()
         if self._style is ConsumeStyle.POLL_SHUFFLED:
             self._rng.shuffle(taken)
+        if self._style is ConsumeStyle.COMMIT_OFFSETS:
+            self._polled = taken
+            self._note_polled()
         self._work.extend(taken)
         return True
 
@@ -274,6 +300,12 @@ class GroupMember:
         self._is_busy = False
         if self._is_closing:
             return
+        if self._style is not ConsumeStyle.COMMIT_OFFSETS:
+            self._acknowledge(record)
+        elif not self._work:
+            self._commit_polled()
+
+    def _acknowledge(self, record: Record) -> None:
         key, member_id = self._key(record), self.core.member.member_id
         consumer, checker = self._consumer, self._checker
         match self._outcome_of(record):
@@ -290,6 +322,36 @@ class GroupMember:
                 self.crash()
             case Outcome.SILENCE:
                 pass
+
+    def _note_polled(self) -> None:
+        """Allow a commit of the polled records. A later reset withdraws that permission."""
+        self._polled_as = self.core.member.member_id
+        for record in self._polled:
+            self._checker.note_acked(self._key(record), record.offset, self._polled_as)
+
+    def _commit_polled(self) -> None:
+        if self._polled_as != self.core.member.member_id:
+            # A member whose session has ended cannot see a reset into the records that it holds.
+            self._note_polled()
+        offsets: dict[TopicPartition, int] = {}
+        for record in self._polled:
+            partition = TopicPartition(record.topic, record.partition)
+            offsets[partition] = max(record.offset + 1, offsets.get(partition, 0))
+        self._is_busy = True
+        self._continue_commit(self._consumer.commit_steps(offsets, self._now_ms), None)
+
+    def _continue_commit(self, steps: Steps[None], response: Response | None) -> None:
+        try:
+            action = next(steps) if response is None else steps.send([response])
+        except (StopIteration, RinglogError):  # after an error, the records come again
+            self._is_busy = False
+            return
+
+        def on_done(response: Response, _now_ms: int) -> None:
+            self.client.call(lambda: self._continue_commit(steps, response))
+
+        route, body = action.requests[0][:2]
+        self.client.submit(Request(route, body, timeout_ms=action.timeout_ms, on_done=on_done))
 
     def _key(self, record: Record) -> Key:
         return self._topics[record.topic][0], record.partition

@@ -18,6 +18,8 @@ obey these rules:
   gets its batch again as an ordinary lease.
 - GR6: A group starts at the log start offset, and skips only records that retention has removed.
   Simulated logs never lose committed records, so a leader change never rewinds a group.
+- GR10: A reset holds. A member's explicit commit finishes only records that were polled after the
+  last reset that covers them, and never moves the group back to before that reset's offset.
 """
 
 from collections import Counter
@@ -57,6 +59,9 @@ from ringlog.tools.simulator.violation import Violation
 Key = tuple[bytes, int]
 """A partition, identified by topic UUID and partition number."""
 
+BY_MEMBER = "member"
+"""The metadata of a member's explicit commit. A reset has none."""
+
 
 class MemberHistory(Protocol):
     """The members' acknowledgements and the log start offsets, as the model needs them."""
@@ -90,6 +95,7 @@ class PartitionModel:
         self.committed = -1
         self.highest = -1
         """The highest committed offset before the last offset reset."""
+        self.reset_to = 0
         self.finished: set[int] = set()
         self.attempts: dict[int, int] = {}
         """The next attempt number of each failed record, by offset."""
@@ -257,9 +263,13 @@ class GroupModel:
 
     def _offset_committed(self, command: OffsetCommitted) -> None:
         key, state = _key(command), self.partition(_key(command))
-        assert not command.keeps, "simulated applications never commit explicit offsets"
         if command.cut is not None:
             raise self.violation("GR6", f"{command} rewinds, but the log lost no records")
+        if command.metadata == BY_MEMBER:
+            self._member_committed(command)
+            if command.keeps:
+                return
+        state.reset_to = command.offset
         state.highest = max(state.highest, state.committed)
         if not self.is_shared:
             # In shared mode, no epoch separates in-flight acknowledgements from later ones.
@@ -275,6 +285,22 @@ class GroupModel:
         state.finished.clear()
         state.attempts.clear()
         state.leases.clear()
+
+    def _member_committed(self, command: OffsetCommitted) -> None:
+        key, state = _key(command), self.partition(_key(command))
+        if command.offset < state.reset_to:
+            raise self.violation("GR10", f"{command} undoes the reset to {state.reset_to}")
+        for offset in range(state.committed, command.offset):
+            if not (state.is_finished(offset) or self._history.acked(key, offset)):
+                if offset < self._history.log_start(key):
+                    state.lost.add(offset)
+                elif self._history.may_be_compacted(key, offset):
+                    state.compacted.add(offset)
+                elif offset not in state.dead_lettering:
+                    raise self.violation(
+                        "GR10", f"{command} finishes {offset}, which was not polled since a reset"
+                    )
+            state.finish(offset)
 
     def _settled(self, command: Settled) -> None:
         key, state = _key(command), self._started_partition(command)

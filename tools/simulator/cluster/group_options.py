@@ -9,6 +9,8 @@ import msgspec
 
 GROUP_SHARE = 0.25
 """The fraction of seeds that have a consumer group."""
+OFFSETS_SHARE = 0.15
+"""The fraction of those whose members commit explicit offsets."""
 
 
 class GroupPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,15 +43,20 @@ class GroupPlan(msgspec.Struct, frozen=True, kw_only=True):
     """The share of records whose first delivery is never acknowledged."""
     reset_ms: int
     """The mean time between offset resets during the fault phase, or 0 for no resets."""
+    commits_offsets: bool = False
+    """Whether members commit explicit offsets instead of acking, and resets also skip records."""
 
 
 def draw_group(seed: int, *, always: bool = False) -> GroupPlan | None:
-    """Return the group parameters for a seed, or None if the seed has no group."""
+    """Return the group parameters for a seed, or None if the seed has no group.
+
+    With `always`, there is a group, and its members ack their records.
+    """
     rng = random.Random(f"group {seed}")  # noqa: S311  a simulation must be repeatable
     if rng.random() >= GROUP_SHARE and not always:
         return None
     fails = rng.random() < 0.7
-    return GroupPlan(
+    plan = GroupPlan(
         mode=rng.choice(("ordered", "ordered", "shared", "exclusive")),
         assignor=rng.choice(("sticky", "sticky", "roundrobin")),
         members=rng.choice((1, 2, 3, 4)),
@@ -69,4 +76,25 @@ def draw_group(seed: int, *, always: bool = False) -> GroupPlan | None:
         flaky=rng.choice((0, 50, 300)),
         silent=rng.choice((0, 0, 20)),
         reset_ms=rng.choice((0, 0, 3_000)),
+    )
+    # Drawn last, so that a seed's other parameters do not depend on it.
+    return with_explicit_offsets(plan) if not always and rng.random() < OFFSETS_SHARE else plan
+
+
+def with_explicit_offsets(plan: GroupPlan) -> GroupPlan:
+    """Return a plan with frequent resets, whose members commit offsets as Kafka programs do.
+
+    Such a commit finishes all earlier records, so no record fails.
+    """
+    return msgspec.structs.replace(
+        plan,
+        mode="ordered" if plan.mode == "shared" else plan.mode,
+        commits_offsets=True,
+        reset_ms=1_000,
+        busy_us=5_000,
+        poison=0,
+        reject=0,
+        killer=0,
+        flaky=0,
+        silent=0,
     )

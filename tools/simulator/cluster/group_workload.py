@@ -16,7 +16,12 @@ from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.group.config import GroupConfig
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
-from ringlog.tools.simulator.cluster.group_member import ConsumeStyle, GroupMember, Outcome
+from ringlog.tools.simulator.cluster.group_member import (
+    ACKING_STYLES,
+    ConsumeStyle,
+    GroupMember,
+    Outcome,
+)
 from ringlog.tools.simulator.cluster.group_options import GroupPlan
 from ringlog.tools.simulator.cluster.introspection import is_connecting, is_reconciling
 
@@ -81,13 +86,14 @@ class GroupWorkload:
             for name, topic in world.topics.items()
             if name in {one.name for one in world.options.topics}
         }
+        styles = (ConsumeStyle.COMMIT_OFFSETS,) if self.plan.commits_offsets else ACKING_STYLES
         member = GroupMember(
             world.client(place),
             dataclasses.replace(self._config, client_rack=world.rack_of(place)),
             world.group_checker,
             rng,
             topics=topics,
-            style=rng.choice(list(ConsumeStyle)),
+            style=rng.choice(styles),
             outcome_of=self._outcome_of,
             busy_us=self.plan.busy_us,
             on_exit=self._on_exit,
@@ -139,7 +145,7 @@ class GroupWorkload:
     # -- offset resets -----------------------------------------------------------------------
 
     def reset(self) -> None:
-        """Rewind the group to random earlier offsets in a random topic."""
+        """Rewind the group in a random topic, or skip records if its members commit offsets."""
         topic = self._rng.choice(self._world.options.topics)
         uuid = self._world.topics[topic.name].topic_uuid
         model = self._world.group_checker.models.get(GROUP_ID)
@@ -150,6 +156,9 @@ class GroupWorkload:
         offsets = {
             number: self._rng.randrange(offset) for number, offset in current.items() if offset > 0
         }
+        if self.plan.commits_offsets and self._rng.random() < 0.5:
+            logs = {number: self._world.committed_log_at((uuid, number)) for number in current}
+            offsets = {number: log.end.offset for number, log in logs.items() if log is not None}
         if offsets:
             self._world.admin.reset_group(GROUP_ID, topic.name, uuid, offsets)
 
