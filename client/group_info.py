@@ -18,6 +18,9 @@ from ringlog.storage.types import TopicPartition
 DEAD_LETTER_PREFIX = "ringlog.dlq."
 """The prefix of the headers that the broker appends to a dead letter's original headers."""
 
+REDRIVE_SUFFIX = ".redrive"
+"""Ends the id of the group that tracks which dead letters of another group were redriven."""
+
 NO_END_HINT = "the group resumes when the partition's leader responds; check ringlog cluster status"
 
 
@@ -175,7 +178,11 @@ class GroupInfo(msgspec.Struct, frozen=True):
     health: str
     """`ok`, `waiting` or `stuck`."""
     why: str
-    """The reason if `health` is not `ok`. In that state, partitions that a busy key holds up."""
+    """The reason if `health` is not `ok`.
+
+    In that state it names the partitions that a busy key holds up, and counts the records that wait
+    for a retry.
+    """
     hint: str
     """What to do about `why`."""
     share_auto_offset_reset: str = ""
@@ -188,6 +195,15 @@ class GroupInfo(msgspec.Struct, frozen=True):
         `health` is not `ok` while any partition's lag is unknown.
         """
         return sum(max(0, row.lag) for row in self.partitions)
+
+    @property
+    def unread_topics(self) -> tuple[str, ...]:
+        """The topics in which the group has progress, although its members read only others."""
+        read = {topic for member in self.members for topic in member.topics}
+        # A redrive reads one dead-letter topic at a time, and needs its progress in all of them.
+        if not read or self.group_id.endswith(REDRIVE_SUFFIX):
+            return ()
+        return tuple(sorted({row.topic for row in self.partitions} - read))
 
     @classmethod
     def of(cls, found: DescribeGroupResponse) -> Self:

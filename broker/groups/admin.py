@@ -1,4 +1,4 @@
-"""Administrative operations on groups: list, describe, alter and reset.
+"""Administrative operations on groups: list, describe, alter, reset, and forget a topic.
 
 These functions read the group state and return a response or commands. They send no replies.
 
@@ -16,15 +16,16 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from ringlog.broker.groups.context import CoordinatorContext
-from ringlog.broker.groups.health import Health, isolation_health
+from ringlog.broker.groups.health import Health, isolation_health, retry_health
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
-from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered
+from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered, TopicForgotten
 from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.state.ledger import Ledger, max_unsettled_of
 from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import altered
 from ringlog.client.errors import (
+    Busy,
     ErrorCode,
     GroupNotEmpty,
     InvalidRequest,
@@ -36,6 +37,7 @@ from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DescribeGroupResponse,
+    ForgetTopicRequest,
     GroupPartition,
     GroupRow,
     ListGroupsResponse,
@@ -130,8 +132,9 @@ def describe(
         health = (
             _member_health(group, heartbeats)
             or isolation_health(group)
-            or _crowded_health(group, heartbeats)
-            or health
+            or _joined(
+                _crowded_health(group, heartbeats), retry_health(group, context.log.now_ms())
+            )
         )
     topics = context.topics()
     rows = [
@@ -188,6 +191,13 @@ def _crowded_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None
     """Name the partitions that a busy key holds up. Their members work, so the state is `ok`."""
     reports = sorted((one, why, CROWDED_HINT) for one, why in heartbeats.crowded.items())
     return _first_report("ok", group, reports) if reports else None
+
+
+def _joined(*notes: Health | None) -> Health:
+    """Return `ok`, with the texts of all the notes."""
+    whys = [note.why for note in notes if note]
+    hints = [note.hint for note in notes if note]
+    return Health("ok", "; ".join(whys), "; ".join(hints))
 
 
 def _first_report(state: str, group: Group, reports: list[tuple[str, str, str]]) -> Health:
@@ -346,6 +356,45 @@ def reset(
         keys[key] = None
         commands += group.ledger(key).commit(row.offset, -1, "", log_epoch=epoch_of(key))
     return commands, list(keys)
+
+
+def forget_topic(request: ForgetTopicRequest, group: Group) -> list[Command]:
+    """Return the commands that delete a group's progress in every topic that had this name.
+
+    Raises:
+        GroupNotEmpty: A member subscribes to the topic, or has yet to release a partition of it.
+        UnknownPartition: The group has no progress in the topic.
+        Busy: A transaction or a dead letter will still change that progress.
+    """
+    group_id, topic = request.group_id, request.topic
+    kinds = {one.kafka.protocol_type for one in group.membership.members.values() if one.kafka}
+    if kinds - {"", "consumer"}:  # such as Kafka Connect's workers
+        check_empty(group_id, group, "forget a topic, as their subscriptions are unknown")
+    uuids = {topic_uuid for topic_uuid, name in group.topics.items() if name == topic}
+    if topic in group.first_seen:
+        uuids.add(group.first_seen[topic].topic_uuid)
+    ledgers = [ledger for key, ledger in group.ledgers.items() if key[0] in uuids]
+    is_owned = any(key[0] in uuids for key in group.membership.owners)
+    is_leased = any(ledger.leases for ledger in ledgers)
+    if topic in group.membership.subscribed() or is_owned or is_leased:
+        raise GroupNotEmpty(
+            f"group {group_id!r} cannot forget topic {topic!r}, because a member reads it",
+            hint="stop that consumer, or take the topic out of its subscription; "
+            "ringlog group describe lists the members",
+        )
+    if not uuids:
+        raise UnknownPartition(
+            f"group {group_id!r} has no offsets in topic {topic!r}",
+            hint="ringlog group describe lists the group's topics",
+        )
+    for ledger in ledgers:
+        ledger.check_not_held()
+        if ledger.parking:
+            raise Busy(
+                f"records of {topic}-{ledger.partition} are still being dead-lettered",
+                hint="try again in a moment; ringlog group describe shows what holds them up",
+            )
+    return [TopicForgotten(topic_uuid, topic) for topic_uuid in sorted(uuids)]
 
 
 def check_empty(group_id: str, group: Group, what: str) -> None:

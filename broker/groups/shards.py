@@ -39,6 +39,7 @@ from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DeleteGroupRequest,
     DescribeGroupRequest,
+    ForgetTopicRequest,
     ListGroupsRequest,
     ResetGroupRequest,
 )
@@ -98,6 +99,9 @@ class Coordinator(Protocol):
     def delete(self, request: DeleteGroupRequest, reply: Reply) -> None:
         """Delete an empty group."""
 
+    def forget_topic(self, request: ForgetTopicRequest, reply: Reply) -> None:
+        """Delete a group's progress in one topic."""
+
     def on_topics_changed(self) -> None:
         """Handle topics being created, deleted, altered or given more partitions."""
 
@@ -118,6 +122,7 @@ _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] =
     ApiKey.ALTER_GROUP: lambda coordinator: coordinator.alter,
     ApiKey.RESET_GROUP: lambda coordinator: coordinator.reset,
     ApiKey.DELETE_GROUP: lambda coordinator: coordinator.delete,
+    ApiKey.FORGET_TOPIC: lambda coordinator: coordinator.forget_topic,
 }
 """The coordinator method for each request that has a group id."""
 
@@ -127,6 +132,7 @@ _FOR_ANY_ID = (
     AlterGroupRequest,
     ResetGroupRequest,
     DeleteGroupRequest,
+    ForgetTopicRequest,
 )
 """The requests that also accept the group ids that only Kafka clients can create."""
 

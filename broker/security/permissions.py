@@ -256,6 +256,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     ),
     ga.ResetGroupRequest: Permission([group(READ), topic(READ)], changes=True),
     ga.DeleteGroupRequest: Permission([group(DELETE)], changes=True),
+    ga.ForgetTopicRequest: Permission([group(DELETE)], changes=True),
     ga.RedriveRequest: Permission(
         [topic(Operation.REDRIVE), topic(READ, "dead_letter_topic")], changes=True
     ),

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from ringlog.client.consumer import dead_letters
 from ringlog.client.errors import CorruptRecord, OffsetNotAvailable, RinglogError, error_from
 from ringlog.client.group.offset_ranges import count_within
+from ringlog.client.group_info import REDRIVE_SUFFIX as REDRIVE_SUFFIX
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.network.operations import SendRequests, Steps
 from ringlog.client.network.partition_read import PartitionRead, partition_read
@@ -38,10 +39,8 @@ from ringlog.storage.records.one_group import only_group
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
 
 AUTO = dead_letters.AUTO
-REDRIVE_SUFFIX = ".redrive"
 REDRIVE_KEPT_LENGTH = 224
 """The characters of a long group id that fit in its redrive group's id, before the hash."""
-"""Appended to a group id to name the group that tracks which dead letters were redriven."""
 
 FETCH_BYTES = 1 << 20
 FETCH_WAIT_MS = 500

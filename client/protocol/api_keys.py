@@ -75,3 +75,4 @@ class ApiKey(enum.IntEnum):
     CHECK_PASSWORD = 72
     REDRIVE = 73
     CHANGE_HISTORY = 74
+    FORGET_TOPIC = 75

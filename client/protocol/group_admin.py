@@ -135,6 +135,13 @@ class DeleteGroupRequest(Message):
     group_id: str
 
 
+class ForgetTopicRequest(Message):
+    """Delete a group's progress in a topic that none of its members reads. Since 0.9.0."""
+
+    group_id: str
+    topic: str
+
+
 class RedriveRequest(Message):
     """Append unchanged copies of dead letters to their topic, for their group only. Any broker."""
 

@@ -229,6 +229,14 @@ CROWDED_HINT = (
     "speed up the handler, or spread the records over more keys and partitions"
 )
 
+RETRY_HINT = "they are delivered again by themselves; the consumers' logs say why they failed"
+
+
+def describe_retries(count: int, wait_ms: int) -> str:
+    """Say how many records wait for their retry's delay, and when the first delay ends."""
+    records = "1 record waits" if count == 1 else f"{count} records wait"
+    return f"{records} for a retry; the next is due in {wait_ms / 1000:.1f} s"
+
 
 # -- Delivery ------------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ import pytest
 from ringlog.broker.backup.source import Source
 from ringlog.broker.kafka.errors import Code
 from ringlog.client import Admin, BatchProducer, Consumer
-from ringlog.client.errors import InvalidConfig
+from ringlog.client.errors import InvalidConfig, UnsupportedVersion
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.runtime.config import ClientConfig
@@ -93,6 +93,20 @@ def test_client_and_broker_of_different_versions(old_side, release, tmp_path):
     try:
         for step in ("write", "check"):
             subprocess.run([*python(client_root, RUN_SAMPLE), step, broker.address], check=True)
+    finally:
+        broker.stop()
+
+
+@pytest.mark.parametrize("release", ["0.8.0"], indirect=True)
+def test_an_old_broker_keeps_a_group_that_should_forget_one_topic(release, tmp_path):
+    broker = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
+    broker.start()
+    try:
+        sample_data.write(broker.address)
+        with Admin(broker.address) as admin:
+            with pytest.raises(UnsupportedVersion, match="nothing was deleted"):
+                admin.delete_group("billing", topic="orders")
+            assert admin.describe_group("billing").partitions
     finally:
         broker.stop()
 

@@ -81,6 +81,19 @@ def test_a_switch_copies_what_was_deleted_while_no_mirror_ran(pair, mirror_comma
     assert (first.admin.list_topics(), first.admin.list_groups()) == (["orders"], [])
 
 
+def test_a_topic_that_a_group_has_forgotten_is_forgotten_on_the_standby(pair):
+    first, second = pair.first, pair.second
+    for topic in ("orders", "refunds"):
+        make_topic(first.address, topic, 4)
+        consume(first, topic, "billing", 4)
+    pair.copy("orders", "refunds")
+    catch_up(first.client, second.client)
+    assert set(second.committed("billing")) == {("orders", 0), ("refunds", 0)}
+    first.admin.delete_group("billing", topic="refunds")
+    catch_up(first.client, second.client)
+    assert second.committed("billing") == {("orders", 0): 4}
+
+
 def test_deleted_offsets_are_copied_and_the_standbys_own_group_stays(tmp_path):
     with Pair(tmp_path, kafka_listen="127.0.0.1:0") as pair:
         first, second = pair.first, pair.second

@@ -111,6 +111,7 @@ CASES = [
     ),
     Case(PrepareScheduleRequest("t", True, WAIT), "topic:t:write"),
     Case(ga.DeleteGroupRequest("absent"), "group:absent:delete", "UNKNOWN_GROUP"),
+    Case(ga.ForgetTopicRequest("absent", "t"), "group:absent:delete", "UNKNOWN_GROUP"),
     Case(tx.InitTransactionsRequest("id", WAIT, b"1"), "transactional-id:id:write"),
     Case(tx.HoldAcksRequest("g", MEMBER, 1, 0, 0, []), "group:g:read", "UNKNOWN_TRANSACTION"),
     Case(

@@ -19,6 +19,7 @@ from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of
+from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.options import (
     Amount,
     FiniteRange,
@@ -257,15 +258,29 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
 
 @command.command()
 @click.argument("group_id")
+@click.option(
+    "--topic",
+    "topics",
+    multiple=True,
+    metavar="TOPIC",
+    help="Keep the group, and delete only its offsets in this topic. Repeatable.",
+)
 @bootstrap_option
-def delete(group_id: str, bootstrap_servers: str | None) -> None:
+def delete(group_id: str, topics: tuple[str, ...], bootstrap_servers: str | None) -> None:
     """Delete GROUP_ID and its offsets.
 
-    The group must have no members. Its dead letters and the group GROUP_ID.redrive are kept.
+    The group must have no members or, with --topic, none that reads that topic. Its dead letters
+    and the group GROUP_ID.redrive are kept.
+
+    Example: ringlog group delete mail --topic refunds
     """
     with open_admin(bootstrap_servers) as admin:
-        admin.delete_group(group_id)
-    say(f"deleted {group_id}")
+        for topic in dict.fromkeys(topics):
+            admin.delete_group(group_id, topic=topic)
+            say(f"deleted the offsets of {group_id} in {topic}")
+        if not topics:
+            admin.delete_group(group_id)
+            say(f"deleted {group_id}")
 
 
 def _watch(admin: Admin, group_id: str, seconds: float, *, as_json: bool) -> None:
@@ -301,7 +316,8 @@ def _print_progress(found: GroupInfo) -> None:
 
 
 def _print_document(found: GroupInfo) -> None:
-    print_json({**msgspec.to_builtins(found), "lag": found.lag})
+    derived = {"lag": found.lag, "unread_topics": list(found.unread_topics)}
+    print_json({**msgspec.to_builtins(found), **derived})
 
 
 def _title(found: GroupInfo) -> str:
@@ -351,7 +367,11 @@ def _problems(found: GroupInfo) -> list[str]:
         for row in found.partitions
         if row.trouble
     ]
-    return rows or ([f"{found.why} ({found.hint})"] if found.why else [])
+    problems = rows or ([f"{found.why} ({found.hint})"] if found.why else [])
+    for topic in found.unread_topics:
+        forget = shell_command("ringlog group delete", found.group_id, topic=topic)
+        problems.append(f"no member reads {topic} (if the group is done with it, run {forget})")
+    return problems
 
 
 def _time(text: str) -> int | datetime:
