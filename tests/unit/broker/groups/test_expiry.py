@@ -80,6 +80,7 @@ def test_an_idle_group_keeps_everything_through_a_snapshot_and_a_crash():
     member.settle(topic_uuid, [0, 2, 4, 6], [nack(3, 1)])
     member.heartbeat(epoch=g.LEAVING)
     description, rows = described(bench), exported(bench)
+    description.why = description.hint = ""  # they mention the retry only until it is due
     pass_days(bench, 400)
     assert (idleness(bench), exported(bench), unpacked(bench)) == ({GROUP: True}, rows, [])
 
