@@ -9,16 +9,17 @@ import contextlib
 import os
 import sys
 import threading
-import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from typing import TypeVar
 
+from ringlog.client.aio import timers
+from ringlog.client.clock import monotonic
 from ringlog.client.runtime.future import Completion
 
 T = TypeVar("T")
 
-clock_s = time.monotonic  # noqa: TID251 I/O code; read for every record
+clock_s = monotonic
 
 YIELD_INTERVAL_S = 0.02
 """Seconds that a task may run non-blocking client calls before it yields to the event loop.
@@ -130,7 +131,7 @@ async def wait_for_release(waiter: LoopWaiter, timeout: float | None) -> None:
     if timeout is None:
         await waiter.future
         return
-    timer = asyncio.get_running_loop().call_later(max(0.0, timeout), waiter.release)
+    timer = timers.call_later(asyncio.get_running_loop(), max(0.0, timeout), waiter.release)
     try:
         await waiter.future
     finally:

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import Executor, Future
 from typing import Any, Generic, Self, TypeVar
 
+from ringlog.client.aio import timers
 from ringlog.client.aio.iterators import Repeating
 from ringlog.client.aio.waiting import WaiterSet
 from ringlog.pubsub.backend import ConsumerType, Position
@@ -74,7 +75,7 @@ class AsyncProducer(_Threaded, Generic[T]):
         if producer.send_timeout is None or producer.topic.qos == 0:
             return await done
         try:
-            if (await asyncio.wait([done], timeout=producer.send_timeout))[0]:
+            if not await timers.wait([done], producer.send_timeout):
                 return done.result()
         finally:
             done.cancel()

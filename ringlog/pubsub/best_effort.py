@@ -4,8 +4,8 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable, Mapping
-from time import monotonic
 
+from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import new_condition
 from ringlog.pubsub.workers import Workers
 

@@ -5,6 +5,7 @@ import contextlib
 import logging
 from typing import Any, Generic, Literal, Self, TypeVar, get_args
 
+from ringlog.client.aio import timers
 from ringlog.pubsub.aio import AsyncConsumer, AsyncProducer, AsyncPubSub
 from ringlog.pubsub.codec import Codec, Encoded
 from ringlog.pubsub.errors import Closed
@@ -126,7 +127,8 @@ class Publisher(_Pump[T]):
         if task is not None:
             try:
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._buffer.join(), self._drain_timeout)
+                    async with timers.timeout(self._drain_timeout):
+                        await self._buffer.join()
             finally:
                 task.cancel()
                 await self._producer.close(timeout=0)
@@ -245,6 +247,6 @@ class Subscriber(_Pump[T]):
         if not task.cancelled():
             task.result()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(self._drain_timeout):
+            async with timers.timeout(self._drain_timeout):
                 while any(q.qsize() for q in (*self._by_id.values(), *self._for_all.values())):
                     await self._wait_for_change()

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future
 from typing import Any, NamedTuple
 
+from ringlog.client.aio import timers
 from ringlog.client.aio.waiting import run_in_thread
 from ringlog.pubsub.errors import Closed
 from ringlog.pubsub.sync import Producer
@@ -57,7 +58,7 @@ class SendQueue:
     async def wait(self, timeout: float | None) -> None:
         """Wait for the messages that have been queued so far."""
         if self._sends:
-            await asyncio.wait([send.done for send in self._sends], timeout=timeout)
+            await timers.wait([send.done for send in self._sends], timeout)
 
     def abort(self) -> None:
         """Make all unfinished sends raise `Closed`."""

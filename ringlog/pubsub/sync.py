@@ -10,9 +10,9 @@ import uuid
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from time import monotonic
 from typing import Any, Generic, Self, TypeVar, get_args
 
+from ringlog.client.clock import monotonic
 from ringlog.client.runtime.failure_watch import note_failure
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub import chunks

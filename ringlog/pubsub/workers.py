@@ -6,9 +6,9 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from time import monotonic
 from typing import TypeVar
 
+from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import new_condition
 
 log = logging.getLogger(__name__)

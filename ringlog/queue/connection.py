@@ -1,6 +1,5 @@
 """The clients that queues share, and the creation of topics on first use."""
 
-import asyncio
 import contextlib
 from collections.abc import Mapping, Sequence
 
@@ -13,6 +12,7 @@ from ringlog.client import (
     TopicExists,
     UnknownTopic,
 )
+from ringlog.client.aio import timers
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.topic_info import TopicInfo
 from ringlog.storage.shell import shell_command
@@ -72,7 +72,7 @@ class Connection:
                     with contextlib.suppress(InvalidPartitions):  # another client was faster
                         await self.admin.add_partitions(name, partitions)
                         continue
-            await asyncio.sleep(_RETRY_S)
+            await timers.sleep(_RETRY_S)
         raise RinglogError(
             f"topic {name!r} did not come online with {partitions} partitions",
             hint=f"check with {shell_command('ringlog topic describe', name)}",

@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
+from ringlog.client.aio import timers
 from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.connection import Connection
 from ringlog.queue.store import Entry, Row, Store
@@ -116,7 +117,7 @@ class CustomCursor:
                 entries += [(bucket, *pair) for pair in enumerate(rows[:room], offsets[bucket])]
         if wait_s and not entries:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
+                async with timers.timeout(wait_s):
                     await appended.wait()
         return entries
 

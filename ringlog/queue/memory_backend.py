@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
+from ringlog.client.aio import timers
 from ringlog.client.aio.iterators import Shielded
 from ringlog.queue.reader import wait_limit
 from ringlog.queue.store import Row
@@ -61,7 +62,7 @@ class MemoryBackend:
                 yield [records]
                 continue
             try:
-                async with asyncio.timeout(wait_s):
+                async with timers.timeout(wait_s):
                     await self._appended.wait()
             except TimeoutError:
                 return

@@ -1,10 +1,9 @@
 """Shows the Avro and JSON Schema keys and values of records as JSON."""
 
-import time
-
 from msgspec.structs import replace
 
 from ringlog.client import Record
+from ringlog.client.clock import monotonic
 from ringlog.schemas.registry import SchemaRefused, SchemaRegistry, SchemaRegistryUnavailable
 from ringlog.schemas.wire import Reader, schema_id
 
@@ -34,7 +33,7 @@ class Readable:
         if data is None or (number := schema_id(data)) is None:
             return data, None
         failure = self._failed.get(None) or self._failed.get(number)
-        if failure is not None and time.monotonic() < failure[0]:
+        if failure is not None and monotonic() < failure[0]:
             return data, failure[1]
         if failure is not None or len(self._failed) > _MAX_FAILURES:
             self._failed = {}
@@ -43,5 +42,5 @@ class Readable:
         except (ValueError, SchemaRefused, SchemaRegistryUnavailable) as error:
             if not isinstance(error, ValueError) or isinstance(error.__cause__, SchemaRefused):
                 scope = None if isinstance(error, SchemaRegistryUnavailable) else number
-                self._failed[scope] = (time.monotonic() + RETRY_S, error)
+                self._failed[scope] = (monotonic() + RETRY_S, error)
             return data, error

@@ -56,6 +56,10 @@ MOVED = {
     "failures.policy import MAX_PAUSE_MS": "config import MAX_PAUSE_MS",
     "type(MAX_PAUSE_MS)(": '__import__("ringlog._defaults")._defaults.as_default(',
     "str(getattr(Config(), host))": '"pulsar://localhost:6650"',
+    'patch.setattr("ringlog.client.network.engine.time", clock)': (
+        'patch.setattr("ringlog.client.network.engine.time", clock); '
+        'patch.setattr("ringlog.client.network.engine.monotonic_ns", clock.monotonic_ns)'
+    ),
     # The stand-in for threading.Thread dropped the arguments, which handler threads now have.
     "def __init__(self, target, **_):": "def __init__(self, target, args=(), **_):",
     "self._work = target\n": "self._work = lambda: target(*args)\n",

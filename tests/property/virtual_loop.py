@@ -60,6 +60,9 @@ class VirtualLoop(asyncio.BaseEventLoop):
             time_ns=lambda: self.bench.wall_ms * 10**6,
         )
         patch.setattr("ringlog.client.network.engine.time", clock)
+        # Earlier releases, with which the failure policy is compared, have only `time`.
+        name = "ringlog.client.network.engine.monotonic_ns"
+        patch.setattr(name, clock.monotonic_ns, raising=False)
         patch.setattr("ringlog.client.consumer.parts.new_rng", seeded)
         patch.setattr("ringlog.client.consumer.parts.GroupCore", ScannedCore)
         patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(MemoryClient, self))

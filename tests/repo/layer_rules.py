@@ -141,6 +141,8 @@ RANDOM_CALLS = {"os.urandom", "os.getrandom", "uuid.uuid1", "uuid.uuid4"}
 CLOCKS = {"datetime.now", "datetime.utcnow", "date.today"}
 
 IO_MODULES: dict[str, tuple[str, str]] = {
+    "client/clock.py": ("time", "the clock of all timeouts"),
+    "client/aio/timers.py": ("asyncio threading", "timers that work while a test freezes time"),
     "storage/fs/local.py": ("*", "implements the file interface on the local disk"),
     "storage/fs/descriptors.py": ("*", "cache of open files, shared between threads"),
     "storage/portable.py": ("socket subprocess", "Linux-only calls and their fallbacks"),

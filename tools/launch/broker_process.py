@@ -9,12 +9,13 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from ringlog.broker.config.sources import PREFIX
+from ringlog.client.clock import monotonic
 from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.exits import wait_for_exit
 from ringlog.tools.launch.ports import HOST
 from ringlog.tools.launch.signals import child_preexec_fn
 
@@ -142,8 +143,8 @@ class BrokerProcess:
         Raises:
             BrokerFailed: The broker exited, or it missed the deadline and was killed.
         """
-        deadline = time.monotonic() + deadline_s
-        while time.monotonic() < deadline:
+        deadline = monotonic() + deadline_s
+        while monotonic() < deadline:
             if self.ready_path.exists():  # the broker writes this file atomically
                 if self.address.endswith(":0"):
                     self.address = self.ready_path.read_text().strip()
@@ -157,11 +158,7 @@ class BrokerProcess:
         """Wait for the process to exit. Return False on timeout."""
         if self._process is None:
             return True
-        try:
-            self._process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            return False
-        return True
+        return wait_for_exit(self._process, timeout_s)
 
     def signal(self, number: int) -> None:
         """Send a signal to the process, unless it has exited."""

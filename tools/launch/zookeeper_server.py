@@ -12,13 +12,14 @@ import signal
 import socket
 import ssl
 import subprocess
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ringlog.client.clock import monotonic
 from ringlog.tools.launch.downloads import installed
 from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.exits import wait_for_exit
 from ringlog.tools.launch.ports import HOST, is_free
 from ringlog.tools.launch.signals import child_preexec_fn
 
@@ -227,8 +228,8 @@ class ZooKeeperServer:
                 start_new_session=True,
                 preexec_fn=child_preexec_fn(),  # noqa: PLW1509 the function takes no locks
             )
-        deadline = time.monotonic() + deadline_s
-        while time.monotonic() < deadline:
+        deadline = monotonic() + deadline_s
+        while monotonic() < deadline:
             if self.serves():
                 return
             if self.wait(_POLL_S):
@@ -240,11 +241,7 @@ class ZooKeeperServer:
         """Wait for the process to exit. Return False on timeout."""
         if self._process is None:
             return True
-        try:
-            self._process.wait(timeout_s)
-        except subprocess.TimeoutExpired:
-            return False
-        return True
+        return wait_for_exit(self._process, timeout_s)
 
     def stop(self) -> None:
         """Send SIGTERM if the process is running, and kill it if it has not exited after 10 s."""

@@ -14,9 +14,10 @@ import threading
 import warnings
 from collections import deque
 from collections.abc import Iterator, Mapping
-from time import monotonic, time_ns
+from time import time_ns
 from typing import Any
 
+from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub.backend import Backend, ChunkStore, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.errors import LoginRefused, SubscriptionBusy

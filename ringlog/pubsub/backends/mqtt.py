@@ -25,7 +25,6 @@ import threading
 import uuid
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
-from time import monotonic
 from typing import Any
 
 from paho.mqtt.client import Client, DisconnectFlags, MQTTMessage
@@ -33,6 +32,7 @@ from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
+from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.config import Config

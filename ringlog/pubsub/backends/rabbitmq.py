@@ -12,13 +12,13 @@ import secrets
 import threading
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from time import monotonic
 from typing import Any
 
 import pika
 from pika import exceptions
 from pika.adapters.utils.connection_workflow import AMQPConnectorException
 
+from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub.backend import Backend, ChunkStore, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.config import Config

@@ -9,11 +9,11 @@ import contextlib
 import re
 import uuid
 from collections.abc import Iterator, Mapping
-from time import monotonic
 from typing import Any
 
 import redis
 
+from ringlog.client.clock import monotonic
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.config import Config
 from ringlog.pubsub.errors import LoginRefused, SubscriptionBusy
