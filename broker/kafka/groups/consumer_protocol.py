@@ -1,17 +1,25 @@
 """The subscriptions and assignments that classic consumers exchange as opaque bytes.
 
-Clients get each other's bytes unchanged. They are decoded only to describe the group, so bytes that
-cannot be decoded count as empty.
+Clients get each other's bytes unchanged, except for `without_topics`. Otherwise they are decoded
+only to describe the group, so bytes that cannot be decoded count as empty.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+
+from msgspec.structs import replace
 
 from ringlog.broker.groups.state.assignors import PartitionKey, Topics
 from ringlog.broker.kafka import codec
 from ringlog.broker.kafka.messages import groups as kafka
 
 PROTOCOL_TYPE = "consumer"
+
+PLAIN_ASSIGNORS = frozenset({"range", "roundrobin", "sticky", "cooperative-sticky"})
+"""The assignors whose members accept an assignment from which partitions were removed.
+
+Others, such as that of Kafka Streams, may describe the partitions again in their user data.
+"""
 
 _VERSION_0 = bytes(2)
 """The version prefix. Later versions only add fields, so all can be read as version 0."""
@@ -45,6 +53,15 @@ def assigned_partitions(protocol_type: str, data: bytes, topics: Topics) -> set[
         for number in numbers
         if 0 <= number < shape.partitions
     }
+
+
+def without_topics(assignment: bytes, names: Collection[str]) -> bytes:
+    """Return a consumer's assignment without these topics, with its version and user data."""
+    if not any(name in names for name in assigned_topics(PROTOCOL_TYPE, assignment)):
+        return assignment
+    found = codec.decode(kafka.ConsumerProtocolAssignment, 0, assignment[2:])
+    rows = [row for row in found.assigned_partitions if row.topic not in names]
+    return assignment[:2] + codec.encode(replace(found, assigned_partitions=rows), 0)
 
 
 def encode_subscription(topics: Sequence[str], version: int = 0) -> bytes:

@@ -16,6 +16,8 @@ A member that joins, leaves or changes its metadata takes the group back to Prep
 - KIP-848 members take part as guests, which the leader sees as eager classic members. They are told
   to give up all partitions while the group prepares, and the join completes once they have. They
   then get what the leader assigns. When no classic member is left, the coordinator assigns again.
+- Topics that are being restored are *withheld*: removed from the leader's assignments. The group
+  rebalances when one of them opens. See `broker.groups.restore_hold`.
 """
 
 import enum
@@ -37,9 +39,11 @@ from ringlog.broker.groups.state.commands import (
 from ringlog.broker.groups.state.membership import FIRST_EPOCH, Member, by_topic
 from ringlog.broker.kafka.errors import Code, Refused
 from ringlog.broker.kafka.groups.consumer_protocol import (
+    PLAIN_ASSIGNORS,
     PROTOCOL_TYPE,
     assigned_partitions,
     encode_subscription,
+    without_topics,
 )
 from ringlog.broker.kafka.groups.coordinators import after_commit, find_member
 from ringlog.broker.kafka.messages import groups as kafka
@@ -89,6 +93,8 @@ class ClassicGroup:
         self.phase = Phase.STABLE if members else Phase.EMPTY
         self._guest_topics: dict[str, tuple[str, ...]] = {}
         """The subscription of each guest of this generation."""
+        self._withheld = self._unassigned_topics()
+        """The topics that were removed from the assignments of this generation."""
         if members and (self._guests() or not self._membership.is_one_generation):
             self._enter(Phase.PREPARING)
 
@@ -179,6 +185,11 @@ class ClassicGroup:
             self._enter(Phase.PREPARING)
         self._complete_join_if_all_wait()
 
+    def rebalance_if_opened(self) -> None:
+        """Start a rebalance if the restore of a withheld topic has ended."""
+        if self.phase is Phase.STABLE and not self._withheld <= self._context.restoring():
+            self._enter(Phase.PREPARING)
+
     def drop(self, error: BrokerError) -> None:
         """Fail all waiting requests with `error` and cancel the timer."""
         self._set_timer(None)
@@ -254,6 +265,7 @@ class ClassicGroup:
     def _store_generation(self, assignments: dict[str, bytes]) -> None:
         """Log the assignments, one member at a time because each may be large."""
         context, membership, group_id = self._context, self._membership, self._heartbeats.group_id
+        assignments = self._withhold_closed_topics(assignments)
         for member_id, member in membership.members.items():
             if member.owned:
                 context.change(group_id, [PartitionsReleased(member_id, by_topic(member.owned))])
@@ -274,6 +286,34 @@ class ClassicGroup:
         for member_id in self._guest_topics:
             granted = self._grant(member_id, PROTOCOL_TYPE, assignments.get(member_id, b""))
             context.change(group_id, [granted])
+
+    def _withhold_closed_topics(self, assignments: dict[str, bytes]) -> dict[str, bytes]:
+        """Return the assignments without the topics that are being restored, and note those.
+
+        Refusing their offsets is not enough. librdkafka retries a refused OffsetFetch only until
+        the next rebalance, and then never reads the partitions that it had asked about.
+        """
+        self._withheld = set()
+        if self.protocol not in PLAIN_ASSIGNORS or not self._context.restoring():
+            return assignments
+        kept = {}
+        for member_id, member in self._membership.members.items():
+            closed = self._heartbeats.restore_hold.closed_to(member_id).intersection(member.topics)
+            kept[member_id] = without_topics(assignments.get(member_id, b""), closed)
+            self._withheld |= closed
+        return kept
+
+    def _unassigned_topics(self) -> set[str]:
+        """Return the topics that an earlier coordinator may have withheld."""
+        if self.protocol not in PLAIN_ASSIGNORS:
+            return set()
+        topics, restoring = self._context.topics(), self._context.restoring()
+        owned = {topic_uuid for topic_uuid, _ in self._membership.owners}
+        return {
+            name
+            for name in self._membership.subscribed()
+            if name in restoring or (name in topics and topics[name].topic_uuid not in owned)
+        }
 
     def _grant(self, member_id: str, protocol_type: str, assignment: bytes) -> PartitionsGranted:
         keys = assigned_partitions(protocol_type, assignment, self._context.topics())
