@@ -250,6 +250,12 @@ class Routing:
             hint=members.hint,
         )
 
+    def brokers_behind(self, version: int) -> list[int]:
+        """Return the other brokers that have not announced this registry version or a later one."""
+        others = {*self.registrations(), *self._registry.view().replica_holders()}
+        others.discard(self._broker_id)
+        return sorted(one for one in others if self._gossip.version_seen(one) < version)
+
     def better_informed(self) -> int | None:
         """Return a broker with newer metadata, if this one cannot get that from the registry.
 

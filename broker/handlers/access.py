@@ -10,6 +10,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from ringlog.broker.cluster import deletions
+from ringlog.broker.cluster.access_confirmation import ConfirmedReply
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.site import SiteGuard
@@ -26,7 +27,7 @@ from ringlog.client.protocol.access import (
     RemoveUserRequest,
     UserInfo,
 )
-from ringlog.client.protocol.messages import ApiKey, Done
+from ringlog.client.protocol.messages import AccessChanged, ApiKey, Done
 from ringlog.client.protocol.mirror import ExportAccessResponse, ImportAccessRequest, Site
 from ringlog.registry import access
 from ringlog.registry.access import AccessState, User
@@ -49,15 +50,17 @@ def access_handlers(
         if site is not None and is_copied:
             deletions.check_not_switching(site)
 
-        def work() -> Done:
+        def work() -> AccessChanged:
             if isinstance(request, AlterUserRequest) and request.keep_old_passwords:
                 context.registry.require_feature_level(OLD_PASSWORDS)
             before = context.registry.view().access
             if is_copied and (marks := deletions.removed_access(before, apply(before))):
                 deletions.record(context.registry, marks)
             context.registry.change_access(apply)
-            return Done()
+            return AccessChanged()
 
+        if _may_revoke(request):
+            reply = ConfirmedReply(context, routing, reply, request.timeout_ms)
         what = "changing the users and ACLs"
         respond_from_worker(context.runtime, work, reply, request.timeout_ms, what)
 
@@ -112,6 +115,16 @@ def _check_copies_access(site: Site | None) -> None:
 def _info_of(user: User) -> UserInfo:
     mechanisms: list[str] = [one.mechanism for one in user.scram]
     return UserInfo(user.name, list(user.public_keys), mechanisms, user.quota, bool(user.old_scram))
+
+
+def _may_revoke(request: ChangeRequest) -> bool:
+    """Return True if a change can end a right, a key or a password."""
+    if isinstance(request, AlterAclsRequest):
+        return bool(request.remove) or any(acl.effect == "deny" for acl in request.add)
+    if isinstance(request, AlterUserRequest):
+        changes = (request.public_keys, request.scram, request.keep_old_passwords)
+        return not request.create and any(one is not None for one in changes)
+    return True
 
 
 def _change_of(request: ChangeRequest) -> Callable[[AccessState], AccessState]:
