@@ -20,10 +20,6 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from ringlog.client.group.offset_ranges import pairs
-from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.protocol.owned_topics import (
     DEAD_LETTERS,
     JOBS,
@@ -102,12 +98,3 @@ class Requirements:
 def is_met(needs: Needs, copied: Mapping[Key, int]) -> bool:
     """Return True if a copy with these end offsets has what is needed."""
     return needs is not None and all(copied.get(key, -1) >= end for key, end in needs.items())
-
-
-def cut_off(row: GroupProgress, topic_uuid: bytes, end: int) -> GroupProgress:
-    """Return a group's progress for a copy of its partition that ends at `end`."""
-    settled = []
-    for first, last in pairs(row.settled):
-        if first < end:
-            settled += [first, min(last, end)]
-    return replace(row, topic_uuid=topic_uuid, offset=min(row.offset, end), settled=settled)

@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import (
     GroupNotEmpty,
     NotAuthorized,
@@ -157,6 +158,7 @@ class Restore:
         if choice.with_schemas and any(owner_of(i.saved).kind is not SCHEMAS for i in self._items):
             self._add_schemas()
         self._rows = [] if choice.suffix else list(self._find_rows())
+        self.problems += self._incomplete_progress()
 
     def plan(self) -> list[Restored]:
         """Return the topics that `run` restores."""
@@ -433,6 +435,26 @@ class Restore:
             for row in checkpoint.groups:
                 if numbers.get(row.topic_uuid) == checkpoint.number:
                     yield row
+
+    def _incomplete_progress(self) -> Iterator[str]:
+        """Yield a problem for each group that may come back without some of its acked ranges."""
+        partitions = defaultdict[tuple[str, str], list[str]](list)
+        for row in self._rows:
+            if row.may_be_cut:
+                why = "a release before 0.9.0 has backed up only the first 1,000 acked ranges"
+            elif row.later_settled and not self._target.takes_all_ranges:
+                why = "the target's brokers before 0.9.0 take only the first 1,000 acked ranges"
+            else:
+                continue
+            partitions[row.group_id, why].append(f"{row.topic}-{row.partition}")
+        for (group_id, why), names in sorted(partitions.items()):
+            result = "finished records may be delivered again"
+            if group_id.endswith(REDRIVE_SUFFIX):
+                result = "dead letters that were redriven or discarded may be pending again"
+            yield (
+                f"the progress of group {group_id!r} in {some_of(names)} may be incomplete, "
+                f"because {why} of a partition; {result}"
+            )
 
     def _item(
         self, saved: TopicBackup, copy: Copy, source: TopicBackup | None, choice: Choice
@@ -724,7 +746,9 @@ def _past_offset_gap(row: GroupProgress, item: _Item) -> GroupProgress:
     if not item.offset_gap or row.partition >= len(item.copy.partitions):
         return row
     end = item.saved.ends[row.partition]
-    return replace(row, offset=end + item.offset_gap, settled=[]) if row.offset >= end else row
+    if row.offset < end:
+        return row
+    return replace(row, offset=end + item.offset_gap, settled=[], later_settled=[])
 
 
 def _as_ancestor(saved: TopicBackup) -> Ancestor:

@@ -14,6 +14,7 @@ from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cached_property
 from itertools import accumulate
 from typing import NamedTuple, Self
 
@@ -53,9 +54,9 @@ from ringlog.client.protocol.ancestors import (
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.consistency import cut_off
+from ringlog.copying.progress import cut_off, rows_to_import
 from ringlog.copying.tiered_target import POLL_S, TieredTarget
-from ringlog.registry.features import Feature
+from ringlog.registry.features import ALL_ACKED_RANGES, Feature
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
 from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import Buffer
@@ -355,6 +356,11 @@ class Target:
         with Consumer(bootstrap_servers=config.bootstrap, credentials=config.credentials) as reader:
             return [(one.offset, one.value) for one in reader.replay(topic) if not one.partition]
 
+    @cached_property
+    def takes_all_ranges(self) -> bool:
+        """Whether `write_groups` stores the rows' `later_settled` too."""
+        return self.supports(ALL_ACKED_RANGES)
+
     def write_groups(self, rows: Iterable[mi.GroupProgress]) -> dict[str, RinglogError]:
         """Store the groups' progress, cut off at `ends`. The rows' topic UUIDs are ignored.
 
@@ -372,7 +378,9 @@ class Target:
             if not row.topic:  # only the group's settings
                 groups[row.group_id].append(row)
             elif (end := self.ends.get((row.topic, row.partition))) is not None:
-                groups[row.group_id].append(cut_off(row, self._uuids[row.topic], end))
+                kept = cut_off(row, self._uuids[row.topic], end)
+                all_ranges = bool(kept.later_settled) and not only_checks and self.takes_all_ranges
+                groups[row.group_id] += rows_to_import(kept, all_ranges=all_ranges)
         if groups and not self._has_groups_topic:
             prepare = g.PrepareGroupRequest("import", [], "", TIMEOUT_MS)
             self._call_all([(AT_CONTROLLER, prepare)])[0].expect(g.PrepareGroupResponse)

@@ -5,8 +5,10 @@ wait for a retry or for their dead letter count as unfinished, so the other site
 and starts counting their attempts anew.
 """
 
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from itertools import chain
 
 from msgspec.structs import replace
 
@@ -25,12 +27,15 @@ from ringlog.broker.groups.state.group import Group, finished_in
 from ringlog.broker.groups.state.settings import Settings, altered
 from ringlog.broker.runtime.interface import Reply
 from ringlog.client.errors import BrokerError, GroupNotEmpty, InvalidGroup, InvalidRequest
+from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
-from ringlog.client.protocol.mirror import ExportGroupsResponse, GroupProgress, ImportGroupsRequest
-
-MAX_RANGES = 1_000
-"""The most acked ranges to copy per partition. Records in later ones are delivered again."""
+from ringlog.client.protocol.mirror import (
+    MAX_SETTLED,
+    ExportGroupsResponse,
+    GroupProgress,
+    ImportGroupsRequest,
+)
 
 KEEP_ALIVE_MS = 60_000
 """How often an imported group, which has no members, restarts its idle time."""
@@ -103,7 +108,8 @@ def _export_group(
             key = (topics[name].topic_uuid, number)
             if key in finished or group.is_added_later(name, key):
                 offset, metadata, settled = finished.get(key, (0, "", []))
-                rows.append(progress(name, *key, offset, metadata, settled[: 2 * MAX_RANGES]))
+                first, later = settled[:MAX_SETTLED], settled[MAX_SETTLED:]
+                rows.append(progress(name, *key, offset, metadata, first, later_settled=later))
     # Without topics, a group may be one that each site runs by itself, such as Kafka Connect's.
     is_shared = group.is_mirrored or not (group.membership or group.settings == Settings())
     if not rows and (any(map(is_mirrored, names)) if names else is_shared):
@@ -167,7 +173,13 @@ def _is_idle_with(context: CoordinatorContext, row: GroupProgress) -> bool:
         return False
     key = (row.topic_uuid, row.partition)
     ledger = group.ledgers.get(key)  # until the next expiry pass packs the group
+    if ledger and row.window:
+        return False  # `_store_window` compares without copying all ranges for each row
     stored = finished_in(ledger) if ledger else groups.finished(row.group_id).get(key)
+    if stored and row.window:
+        first, last = (bisect_right(stored.settled, edge) for edge in row.window)
+        # An odd index is inside a range, which is then included whole, and so differs.
+        stored = stored._replace(settled=stored.settled[first - first % 2 : last + last % 2])
     return stored == (row.offset, row.metadata, row.settled) and not _group_changes(group, row)
 
 
@@ -228,7 +240,11 @@ def _known_rows(
     for row in request.rows:
         bounds = [row.offset, *row.settled]
         is_ordered = len(bounds) % 2 == 1 and bounds == sorted(set(bounds))
-        if coordinator_partition(row.group_id) != request.partition or not is_ordered:
+        if row.window and is_ordered:
+            begin, end = row.window
+            is_ordered = bool(row.settled) and begin < row.settled[0] and row.settled[-1] <= end
+        is_here = coordinator_partition(row.group_id) == request.partition
+        if not is_here or not is_ordered or row.later_settled:
             raise InvalidRequest(f"the progress of group {row.group_id[:255]!r} is malformed")
         shape = context.topics().get(row.topic)
         is_known = shape and shape.topic_uuid == row.topic_uuid
@@ -242,6 +258,8 @@ def _store_progress(
     """Store a row's progress, and return True if that changed anything."""
     if (shape := context.topics().get(row.topic)) is None:
         return False
+    if row.window:
+        return _store_window(context, heartbeats, row, *row.window)
     key = (row.topic_uuid, row.partition)
     ledger = heartbeats.group.ledger(key)
     stored = (ledger.committed, ledger.metadata, ledger.settled.flat())
@@ -252,6 +270,43 @@ def _store_progress(
         heartbeats.change_ledgers(commands, [key])
         return True
     return False
+
+
+def _store_window(
+    context: CoordinatorContext,
+    heartbeats: HeartbeatHandler,
+    row: GroupProgress,
+    begin: int,
+    end: int,
+) -> bool:
+    """Like `_store_progress`, but keep the ranges outside [begin, end).
+
+    The primary can be lost between two rows of a partition. So a row never takes back a finished
+    record, unless the group itself has gone back in the row's offset or window.
+    """
+    key = (row.topic_uuid, row.partition)
+    ledger = heartbeats.group.ledger(key)
+    stored = list(ledger.settled.parts(max(begin, row.offset), end))
+    is_same_commit = (ledger.committed, ledger.metadata) == (row.offset, row.metadata)
+    if is_same_commit and list(chain(*stored)) == row.settled and not ledger.retries:
+        return False
+    wanted = RangeSet(row.settled)
+    only_adds = (
+        ledger.committed <= row.offset
+        and all(wanted.covers(*one) for one in stored)
+        and not ledger.retries
+    )
+    outside: list[int] = []
+    if not only_adds:  # only a commit that clears all ranges can remove one
+        above = row.offset + 1
+        outside += chain(*ledger.settled.parts(above, begin))
+        outside += chain(*ledger.settled.parts(end, ledger.settled.end))
+    commands = heartbeats.group.register_topic(row.topic, context.topics()[row.topic])
+    commands += ledger.commit(row.offset, NO_EPOCH, row.metadata, keeps=only_adds)
+    heartbeats.change_ledgers([*commands, Settled(*key, row.settled)], [key])
+    for at in range(0, len(outside), MAX_SETTLED):
+        context.change(row.group_id, [Settled(*key, outside[at : at + MAX_SETTLED])])
+    return True
 
 
 def _settings_of(row: GroupProgress, defaults: Settings) -> Settings:

@@ -46,6 +46,9 @@ MAX_APPEND_BATCHES = 4_000
 Those in a run count less: see `storage.records.runs.size_within`.
 """
 
+MAX_SETTLED = 2_000
+"""The most numbers in `GroupProgress.settled`, which are 1,000 ranges."""
+
 Role = Literal["primary", "standby", "switching"]
 
 
@@ -313,9 +316,25 @@ class GroupProgress(Message):
     offset: Int64
     metadata: str
     settled: list[Int64]
-    """The first flat finished ranges above `offset`."""
+    """The first 1,000 flat finished ranges above `offset`."""
     share_from_start: bool | None = None
     """As in `AlterGroupRequest`."""
+    later_settled: list[Int64] | None = None
+    """In an export or a checkpoint, the other ranges. None from releases before 0.9.0.
+
+    They have their own field because those releases send each row in one request, which would
+    become too large.
+    """
+    window: tuple[Int64, Int64] | None = None
+    """In an import, makes this one of several rows for its partition, which may come in any order.
+
+    `settled` then replaces only the ranges between these offsets. Since 0.9.0.
+    """
+
+    @property
+    def may_be_cut(self) -> bool:
+        """Whether an earlier release may have dropped some of its ranges."""
+        return self.later_settled is None and len(self.settled) >= MAX_SETTLED
 
 
 class ExportGroupsRequest(Message):

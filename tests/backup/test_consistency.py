@@ -9,8 +9,9 @@ from ringlog.client.protocol.groups import GroupSettings, coordinator_partition
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE, dead_letter_owner
 from ringlog.client.protocol.scheduled import SUFFIX
-from ringlog.copying.consistency import End, Requirements, cut_off, is_met
+from ringlog.copying.consistency import End, Requirements, is_met
 from ringlog.copying.formats import TopicBackup
+from ringlog.copying.progress import cut_off
 from tests.backup import workloads
 from tests.backup.test_restore import work
 from tests.backup.workloads import between_reads, committed, next_checkpoint, unreadable, values

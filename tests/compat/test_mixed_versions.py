@@ -6,7 +6,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -25,9 +25,10 @@ from ringlog.tools.local_cluster import LocalCluster
 from tests.backup.conftest import Site, contents
 from tests.backup.workloads import Rejects
 from tests.compat import sample_data
-from tests.fixtures import clients, gaps, processes
+from tests.fixtures import clients, gaps, processes, redrive_gaps
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
+from tests.fixtures.mirror import mirroring
 from tests.fixtures.replicated_cluster import make_topic, transfer_leadership, wait_until_in_sync
 from tests.fixtures.waiting import until
 from tests.journal import test_real_files as journal_files
@@ -535,6 +536,64 @@ def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, warns, tm
         assert contents(broker, "t.old") == contents(broker)
     finally:
         broker.stop()
+
+
+@contextmanager
+def running(root, folder):
+    """Yield a standalone broker of the source in `root`."""
+    folder.mkdir()
+    broker = BrokerProcess(folder, program=python(root, RUN_CLI))
+    broker.start()
+    try:
+        yield broker
+    finally:
+        broker.stop()
+
+
+FIRST_1000_GAPS = [*range(0, 2_000, 2), *range(2_000, 2_400)]
+
+
+@pytest.mark.parametrize("release", ["0.8.0"], indirect=True)
+@pytest.mark.parametrize("old", ["command", "target", "both"])
+def test_a_release_restores_the_first_ranges_of_a_whole_backup(release, old, tmp_path, capfd):
+    site = Site(tmp_path, capfd)
+    with site.source() as source:
+        redrive_gaps.leave_gaps(source.address, 1_200)
+        site.now(source)
+    with running(ROOT if old == "command" else release, tmp_path / "target") as target:
+        if old == "target":
+            assert "group 'g.redrive'" in site.restore(target, code=1)
+        else:
+            words = ["restore", "--from", site.url, "--target", target.address]
+            subprocess.run([*python(release, RUN_CLI), *words], check=True)
+        assert redrive_gaps.pending(target.address) == FIRST_1000_GAPS
+
+
+@pytest.mark.parametrize("release", ["0.8.0"], indirect=True)
+@pytest.mark.parametrize("old", ["primary", "standby"])
+def test_a_mirror_names_a_group_whose_ranges_a_release_cuts(release, old, tmp_path, capfd):
+    site = Site(tmp_path, capfd)
+    with (
+        running(release if old == "primary" else ROOT, tmp_path / "primary") as primary,
+        running(release if old == "standby" else ROOT, tmp_path / "standby") as standby,
+    ):
+        redrive_gaps.leave_gaps(primary.address, 1_200)
+        with mirroring(primary.address, standby.address), Admin(standby.address) as admin:
+            until(lambda: "g.redrive" in [one.group_id for one in admin.list_groups()])
+            code, text = site.run("mirror", "status", "--target", standby.address)
+            assert (code, "group 'g.redrive' may repeat" in text) == (1, True)
+        code, text = site.run("mirror", "promote", "--target", standby.address)
+        assert (code, "they will repeat records" in text) == (0, True), text
+        assert redrive_gaps.pending(standby.address) == FIRST_1000_GAPS
+
+
+@pytest.mark.parametrize("release", ["0.8.0"], indirect=True)
+def test_a_release_reads_the_response_to_a_removal(release, tmp_path):
+    for client_root, broker_root in ((release, ROOT), (ROOT, release)):
+        with running(broker_root, tmp_path / str(client_root == ROOT)) as broker:
+            for words in (["add", "guest", "--no-key"], ["remove", "guest"]):
+                command = [*python(client_root, RUN_CLI), "user", *words, "-b", broker.address]
+                subprocess.run(command, check=True)
 
 
 @pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
