@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from ringlog.broker.config.broker import ConfigError
 from ringlog.storage.errors import StorageError
-from ringlog.storage.fs.local import read_secret_file
+from ringlog.storage.fs.cross_platform import read_secret_file
 
 _LIMIT_BYTES: Final = 1024
 _KEY_LIMIT_BYTES: Final = 64 * 1024

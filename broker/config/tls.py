@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from ringlog.broker.config.broker import ConfigError
 from ringlog.broker.config.credentials import check_key_file
 from ringlog.storage.errors import StorageError
-from ringlog.storage.fs.local import read_certificate_file
+from ringlog.storage.fs.cross_platform import read_certificate_file
 
 DAY_MS = 86_400_000
 EXPIRY_WARNING_MS = 14 * DAY_MS

@@ -1,11 +1,11 @@
 """Waiting for ZeroMQ sockets and file descriptors to become readable, also under gevent."""
 
 import os
-import select
 from typing import Any
 
 import zmq
 
+from ringlog.client.network.cross_platform import wait_until_readable
 from ringlog.client.runtime.future import Completion
 from ringlog.client.runtime.green import is_green, let_others_run
 
@@ -44,7 +44,6 @@ class _GeventPoller(zmq.Poller):
         return super().poll(0)
 
     def _wait_for_signal(self, timeout_ms: int | None) -> None:
-        descriptors = select.poll()
-        for source, _events in self.sockets:
-            descriptors.register(source, select.POLLIN)  # `fileno` returns a socket's `zmq.FD`
-        descriptors.poll(timeout_ms)
+        # `fileno` returns a ZeroMQ socket's `zmq.FD`.
+        descriptors = [one if isinstance(one, int) else one.fileno() for one, _ in self.sockets]
+        wait_until_readable(descriptors, None if timeout_ms is None else timeout_ms / 1000)

@@ -1,9 +1,10 @@
 """Wakes the thread that drains a connection, or Celery's event loop."""
 
-import select
 import socket
 import weakref
 from contextlib import suppress
+
+from ringlog.client.network.cross_platform import wait_until_readable
 
 
 class Waker:
@@ -41,9 +42,7 @@ class Waker:
 
     def wait(self, timeout_s: float | None) -> None:
         """Wait for a call of `wake`, and clear it."""
-        poll = select.poll()
-        poll.register(self.fileno(), select.POLLIN)
-        poll.poll(None if timeout_s is None else timeout_s * 1000)
+        wait_until_readable([self.fileno()], timeout_s)
         self.clear()
 
     def close(self) -> None:

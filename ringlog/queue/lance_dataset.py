@@ -7,7 +7,6 @@ concurrent writers take turns.
 """
 
 import contextlib
-import fcntl
 import itertools
 import json
 import logging
@@ -22,6 +21,7 @@ from ringlog.client.topic_identity import QueueIdentity
 from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.lance_columns import OWN_COLUMNS, convert, extras_of, to_table, widen_schema
 from ringlog.queue.store import Entry
+from ringlog.storage.fs.cross_platform import locked
 
 _log = logging.getLogger("ringlog.queue")
 
@@ -103,8 +103,7 @@ class Dataset:
     def _locked(self) -> Iterator[lance.LanceDataset | None]:
         """Take the lock, refresh `_offsets`, and yield the dataset if it exists."""
         self.path.parent.mkdir(parents=True, exist_ok=True)
-        with self.path.with_suffix(".lock").open("a") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with self.path.with_suffix(".lock").open("a") as lock, locked(lock.fileno()):
             if not any(self.path.glob("_versions/*.manifest")):
                 self._version, self._offsets = -1, self._empty
                 yield None

@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 
 from ringlog.client import RinglogError
+from ringlog.client.runtime.interpreter import check_not_windows
 from ringlog.storage.shell import quote
 from ringlog.tools.launch.broker_process import BrokerFailed, BrokerProcess
 from ringlog.tools.launch.signals import children_tied
@@ -17,6 +18,7 @@ class PrivateBroker:
     """A broker process on a free loopback port. It never outlives the thread that started it."""
 
     def __init__(self, data_dir: Path) -> None:
+        check_not_windows("the private broker of `ringlog.init()` without an address")
         # The log and the ready file go into a directory of their own, so that a second process
         # that tries the same data directory cannot disturb them.
         self._process = BrokerProcess(Path(tempfile.mkdtemp(prefix="ringlog-")))

@@ -1,6 +1,5 @@
 """Turns the raw batches of one commit into rows with the table's columns."""
 
-import shlex
 from collections.abc import Callable
 from functools import cache
 from typing import NamedTuple
@@ -15,6 +14,7 @@ from ringlog.client.tables.text import to_json
 from ringlog.services.delta.columns import LOCAL_TIME, Growth, Path, leaves_of
 from ringlog.services.delta.declared import Declared, marked_paths, type_at, with_column, with_mark
 from ringlog.services.delta.misfits import Fitting, Misfits, sift
+from ringlog.storage.shell import quote
 
 DAY = "_day"
 MISFITS = "_misfits"
@@ -155,7 +155,7 @@ class RowMaker:
                 name = ".".join(path)
                 self._warn(
                     f"field {name!r} becomes a timestamp_ntz column; to keep it as text, export "
-                    f"to a new place with --column-type {shlex.quote(f'{name}=string')}"
+                    f"to a new place with --column-type {quote(f'{name}=string')}"
                 )
 
     def _warn_of_misfits(self, converted: _Converted) -> None:

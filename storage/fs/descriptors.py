@@ -22,6 +22,7 @@ import logging
 import os
 import pathlib
 import stat
+import sys
 import threading
 import time
 from collections import OrderedDict
@@ -31,6 +32,9 @@ from typing import Final, TypeVar
 from ringlog.storage import portable
 from ringlog.storage.errors import AccessRefused, DiskFull, FileMissing, LogDirFailed, StorageError
 from ringlog.storage.fs.interface import COPY_SUFFIX
+
+if sys.platform == "win32":
+    raise ImportError("ringlog's broker and storage do not run on Windows; use WSL or Docker")
 
 T = TypeVar("T")
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from ringlog.storage.fs.cross_platform import flush_path
 from ringlog.storage.types import Buffer
 
 CHUNK_BYTES = 512 << 10
@@ -36,7 +37,7 @@ class ObjectFolder:
                 os.link(file.name, path)
             except FileExistsError:
                 return False
-        _sync(path.parent)
+        flush_path(path.parent)
         return True
 
     def read(self, key: str) -> Buffer:
@@ -86,7 +87,7 @@ class ObjectFolder:
             (self._root / key).unlink(missing_ok=True)
         for folder in {(self._root / key).parent for key in keys}:
             with suppress(FileNotFoundError):
-                _sync(folder)
+                flush_path(folder)
             with suppress(OSError):
                 for empty in (folder, *folder.parents):
                     if empty == self._root:
@@ -98,12 +99,4 @@ def _make_directory(path: Path) -> None:
     if not path.is_dir():
         _make_directory(path.parent)
         path.mkdir(0o700, exist_ok=True)
-        _sync(path.parent)
-
-
-def _sync(folder: Path) -> None:
-    descriptor = os.open(folder, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
+        flush_path(path.parent)

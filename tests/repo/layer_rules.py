@@ -111,6 +111,7 @@ LIBRARY_HOMES = {
 FILE_HOMES = (
     *("storage/fs/interface.py", "storage/fs/local.py", "storage/fs/descriptors.py"),
     *("storage/fs/object_folder.py", "storage/fs/synced.py", "storage/portable.py"),
+    "storage/fs/cross_platform.py",
 )
 STREAM_HOME = "broker/runtime/stdio.py"
 """The module that writes to stdout and stderr. It uses file calls but opens no files."""
@@ -146,6 +147,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "storage/fs/local.py": ("*", "implements the file interface on the local disk"),
     "storage/fs/descriptors.py": ("*", "cache of open files, shared between threads"),
     "storage/portable.py": ("socket subprocess", "Linux-only calls and their fallbacks"),
+    "storage/fs/cross_platform.py": ("ctypes", "a Windows call that Python lacks"),
     "storage/fs/synced.py": ("threading", "each thread has its own aligned buffer"),
     "storage/journal/file.py": ("threading", "concurrent workers write the journal's mark"),
     "storage/journal/replay.py": ("threading", "concurrent workers replay a partition only once"),
@@ -197,15 +199,16 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/consumer/time_slices.py": ("time", "ends a series of records after a time"),
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
-    "client/network/poller.py": ("select", "waits for sockets under gevent"),
+    "client/network/cross_platform.py": ("ctypes select time", "waits for sockets on any system"),
+    "client/aio/readers.py": ("*", "watches sockets for an event loop that cannot"),
     "client/runtime/green.py": ("threading time", "detects gevent and yields to it"),
     "client/network/engine.py": ("time", "the clock of the blocking and asyncio runtimes"),
     "client/network/direct_connection.py": (
-        "select socket",
+        "socket",
         "a request on the caller's thread",
     ),
     "client/producer/lone_sender.py": ("threading", "knows which thread is sending"),
-    "client/network/probe.py": ("select socket time", "diagnoses failed connects, which zmq hides"),
+    "client/network/probe.py": ("socket", "diagnoses failed connects, which zmq hides"),
     "client/aio/shutdown.py": (
         "asyncio threading",
         "closes abandoned clients when an event loop ends",

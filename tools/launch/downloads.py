@@ -5,7 +5,6 @@ repository's checksum. This module needs only the standard library, because `too
 imports it without installing ringlog's dependencies.
 """
 
-import fcntl
 import os
 import re
 import shutil
@@ -78,6 +77,8 @@ def cached(name: str, install: Callable[[Path], None]) -> Path:
     folder = cache / name
     marker = cache / f"{name}.complete"
     if not installed(name):
+        import fcntl  # Windows imports this module too, but installs no server
+
         cache.mkdir(parents=True, exist_ok=True)
         with (cache / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)

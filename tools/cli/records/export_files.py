@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import BinaryIO, cast
 
 from ringlog.client.errors import ClientError, InvalidArgument, RinglogError
+from ringlog.storage.fs.cross_platform import flush_path
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -75,19 +76,15 @@ def _complete_file(path: Path, *, overwrite: bool) -> Iterator[BinaryIO]:
     except OSError as error:
         if isinstance(error, RinglogError):
             raise
-        raise ClientError(
-            f"cannot write {path}: {error.strerror or error}",
-            hint="check that its folder exists, is writable and has space",
-        ) from error
+        hint = "check that its folder exists, is writable and has space"
+        if isinstance(error, PermissionError) and error.filename2 is not None and overwrite:
+            hint = "check that you may replace it, and on Windows that no program has it open"
+        raise ClientError(f"cannot write {path}: {error.strerror or error}", hint=hint) from error
     finally:
         with suppress(OSError):
             partial.unlink()
     with suppress(OSError):  # not every system can open or flush a folder
-        folder = os.open(target.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
+        flush_path(target.parent)
 
 
 def _add_name(partial: Path, target: Path) -> bool:

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 import time
 from collections.abc import Iterable
 from contextlib import suppress
@@ -13,7 +14,9 @@ REAP_S = 5.0
 
 def children_of(parents: set[int]) -> set[int]:
     """Return the children of these processes, except those that have left this session."""
-    children = set()
+    children: set[int] = set()
+    if sys.platform == "win32":
+        return children
     for folder in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):  # it has just ended
             after_name = (folder / "stat").read_bytes().rpartition(b")")[2]
@@ -25,6 +28,8 @@ def children_of(parents: set[int]) -> set[int]:
 
 def kill_children(process_ids: Iterable[int]) -> None:
     """Kill these children of this process, and their descendants."""
+    if sys.platform == "win32":
+        return
     children = children_of({os.getpid()}).intersection(process_ids)
     found: set[int] = set()
     generation = children

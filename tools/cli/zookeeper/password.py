@@ -5,6 +5,7 @@ from pathlib import Path
 import click
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.interpreter import check_not_windows
 from ringlog.tools.cli.output import counted
 
 
@@ -27,6 +28,7 @@ def command(new_auth_file: str, config_file: Path | None) -> None:
     Example: ringlog cluster zookeeper-password zookeeper.auth.new --config broker.toml
     """
     # Imported late, because the other `cluster` commands do not need the broker's code.
+    check_not_windows("`ringlog cluster zookeeper-password`")
     from ringlog.broker.cluster.bootstrap import zookeeper_settings
     from ringlog.broker.config.credentials import read_credentials
     from ringlog.registry.zookeeper.password import change_password
