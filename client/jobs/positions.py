@@ -47,6 +47,8 @@ class FileState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How many of its rows were sent from the part that it is a copy of."""
     is_waiting: bool = False
     """Whether a last row without a line ending was held back."""
+    was_open: bool = False
+    """Whether it is a delivery that was still being written. Releases before 0.9.0 ignore this."""
     is_replaced: bool = False
     """Whether it is gone, and another file has its name."""
 

@@ -13,6 +13,8 @@ from functools import cache
 from itertools import chain
 from typing import BinaryIO, NamedTuple
 
+from msgspec.structs import replace
+
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, reworded
 from ringlog.client.jobs.positions import Position
 from ringlog.tools.cli.records.blocks import Block, Rows
@@ -61,6 +63,13 @@ def resume(
     return None
 
 
+def advanced(position: Position, block: Block, *, is_parquet: bool) -> Position:
+    """Return the position after the rows of a block."""
+    if is_parquet:
+        return replace(position, rows=position.rows + len(block.rows))
+    return position.after(block.rows)
+
+
 def _pass_over(
     blocks: Iterator[Block], position: Position, stored: Position
 ) -> tuple[Position, Iterator[Block]] | None:
@@ -102,6 +111,17 @@ class Contents:
     def __init__(self, inputs: InputFiles) -> None:
         self._inputs = inputs
         self.head = cache(self._head)
+        self.end = cache(self._end)
+
+    def _end(self, file: Snapshot) -> Position:
+        """Return the position after all rows of a file that has its own header."""
+        with self._opened(file, None) as (reader, stream):
+            resumed = resume(reader, stream, Position(), ignore)
+            assert resumed is not None, "every file begins with no rows"
+            position = resumed.position
+            for block in resumed.rows.blocks:
+                position = advanced(position, block, is_parquet=resumed.is_parquet)
+            return position
 
     def _head(self, file: Snapshot, header: CsvHeader | None) -> int | None:
         """Return a checksum of the first row, or None if that is unfinished or unreadable."""
@@ -129,6 +149,13 @@ class Contents:
         """Return True if a file begins with the rows of a position."""
         with self._opened(file, stored.file.header if stored.file else None) as (reader, stream):
             return resume(reader, stream, stored, ignore) is not None
+
+    def has_grown_last_row(self, file: Snapshot, stored: Position) -> bool:
+        """Return True if a file has the rows of a position, but the last one has become longer."""
+        with suppress(*UNREADABLE), self._opened(file, None) as (reader, stream):
+            resumed = resume(reader, stream, stored, ignore)
+            return resumed is not None and resumed.position.rows < stored.rows
+        return False
 
     def as_copy(
         self, file: Snapshot, original: Snapshot, header: CsvHeader | None

@@ -16,11 +16,18 @@ from ringlog.tools.cli.output import counted, say
 from ringlog.tools.cli.records.archives import DamagedArchive
 from ringlog.tools.cli.records.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
 from ringlog.tools.cli.records.blocks import Block, with_headers
-from ringlog.tools.cli.records.file_jobs.contents import UNREADABLE, Contents, Resumed, resume
+from ringlog.tools.cli.records.file_jobs.contents import (
+    UNREADABLE,
+    Contents,
+    Resumed,
+    advanced,
+    resume,
+)
 from ringlog.tools.cli.records.file_jobs.field_types import earlier_types, type_warnings
 from ringlog.tools.cli.records.file_jobs.matching import match
 from ringlog.tools.cli.records.file_jobs.snapshots import FileChanged, snapshot_of
-from ringlog.tools.cli.records.file_jobs.tasks import Rules, Task, paths_of
+from ringlog.tools.cli.records.file_jobs.tasks import UPLOAD_HINT, Rules, Task, paths_of
+from ringlog.tools.cli.records.file_jobs.uploads import Uploads, age_s, may_have_unseen_writer
 from ringlog.tools.cli.records.folders import InputFile
 from ringlog.tools.cli.records.input_files import InputFiles
 from ringlog.tools.cli.records.tombstones import warn_about_tombstones
@@ -44,6 +51,7 @@ class FileJob:
     report: Callable[[str], object]
     waiting: int = 0
     """The number of last rows that were held back."""
+    _uploads: Uploads = dataclasses.field(default_factory=Uploads)
     _has_sent_tombstone: bool = False
     _lost: list[str] = dataclasses.field(default_factory=list)
 
@@ -62,11 +70,13 @@ class FileJob:
         contents = Contents(self.inputs)
         snapshots = list(map(snapshot_of, files))
         plan = match(snapshots, dict(self.writer.positions), contents, self.rules)
+        self._uploads = Uploads()
+        plan.tasks = self._without_young(plan.tasks)
         copies = [task for task in plan.tasks if task.original and not task.is_rewritten]
         others = plan.to_send(self.rules, self._report_guess)
         pending = [one.file.file._replace(header=one.header) for one in others if one.needs_reading]
         self.inputs.check_starts(pending, allows_damage=True)
-        for warning in type_warnings(pending):
+        for warning in [*type_warnings(pending), *plan.warnings]:
             say(f"warning: {warning}")
         for note in plan.notes:
             self.report(note)
@@ -90,6 +100,22 @@ class FileJob:
             on_read(task.file.status.st_size)
         self.writer.commit()
         self._raise_problems(plan.tasks)
+
+    def _without_young(self, tasks: list[Task]) -> list[Task]:
+        """Leave out the files that `--min-age` holds back, and their copies."""
+        min_age_s = self.rules.min_age_s
+        if not min_age_s:
+            return tasks
+        young = [
+            task
+            for task in tasks
+            if task.needs_reading
+            and (age_s(task.file) < min_age_s or self._uploads.is_running(task.file))
+        ]
+        if young:
+            say(f"warning: left for a later run because of --min-age: {paths_of(young)}")
+        left = set(young)
+        return [task for task in tasks if task not in left and task.original not in left]
 
     def _report_guess(self, text: str) -> None:
         if self.rules.files_are:
@@ -127,8 +153,12 @@ class FileJob:
             born_ns=file.born_ns,
             modified_ns=file.status.st_mtime_ns,
             header=task.header,
+            was_open=self._is_uploading(task),
             is_replaced=False,
         )
+
+    def _is_uploading(self, task: Task) -> bool:
+        return self.rules.files_are == "deliveries" and self._uploads.is_running(task.file)
 
     def _add_copy(self, task: Task) -> None:
         original = task.original
@@ -138,7 +168,8 @@ class FileJob:
         if original.is_rewritten or original.damage:
             return
         text = f"{task.file.file.path} is a copy of {original.file.file.path}"
-        if original.file.is_newer_than(task.file) and self.rules.files_are != "truncated-logs":
+        is_doubtful = self.rules.files_are not in {"truncated-logs", "deliveries"}
+        if is_doubtful and original.file.is_newer_than(task.file):
             say(
                 f"warning: {text}; if that log was truncated and has repeated these rows, they "
                 "are skipped, which --files-are truncated-logs prevents"
@@ -167,7 +198,8 @@ class FileJob:
             self.report(f"{file.file.path} was {earlier!r}, and continues after its {rows}")
         if not task.needs_reading:
             on_read(file.status.st_size)
-            if task.start.stamp != file.stamp or earlier != file.name:
+            was_open = task.start.file is not None and task.start.file.was_open
+            if task.start.stamp != file.stamp or earlier != file.name or was_open:
                 yield Step(task.part, replace(task.start, stamp=file.stamp, file=self._state(task)))
             return
         reader = self.inputs.reader(file.file._replace(header=task.header))
@@ -213,7 +245,10 @@ class FileJob:
             position = step.position or position
             yield step
         if not resumed.reader.has_held_back:
-            yield Step(task.part, replace(position, is_done=True, stamp=task.file.stamp))
+            state = self._judge_end(task, position.file or state)
+            yield Step(
+                task.part, replace(position, is_done=True, stamp=task.file.stamp, file=state)
+            )
             return
         say(
             f"warning: {file.path}: the last line has no line ending, and waits for one or for the "
@@ -223,6 +258,26 @@ class FileJob:
         state = replace(position.file or state, is_waiting=True)
         yield Step(task.part, replace(position, file=state))
 
+    def _judge_end(self, task: Task, state: FileState) -> FileState:
+        """Note whether a delivery that has been read to its end is still being written.
+
+        Its last row is sent anyway. A program may import a file that it has flushed but not closed,
+        and delete it afterwards.
+        """
+        if self.rules.files_are != "deliveries":
+            return state
+        path = task.file.file.path
+        is_open = self._is_uploading(task)
+        if state.open_bytes and (is_open or may_have_unseen_writer(task.file)):
+            doubt = "is still being written" if is_open else "has just been written by another user"
+            say(
+                f"warning: {path} {doubt}. Its last row has no line ending, and was sent although "
+                f"it may be cut off; {UPLOAD_HINT}"
+            )
+        elif is_open:
+            self.report(f"{path} is still being written; a later run sends the rest")
+        return replace(state, was_open=is_open)
+
     def _new_steps(
         self, part: str, file: InputFile, resumed: Resumed, state: FileState
     ) -> Iterator[Step]:
@@ -230,10 +285,7 @@ class FileJob:
         small_blocks = chain.from_iterable(map(_halved, rows.blocks))
         for block, parsed in chain.from_iterable(map(rows.parse, small_blocks)):
             first = position.rows
-            if is_parquet:
-                position = replace(position, rows=first + len(block.rows))
-            else:
-                position = position.after(block.rows)
+            position = advanced(position, block, is_parquet=is_parquet)
             open_bytes = len(block.rows[-1]) if reader.has_open_end else 0
             position = replace(position, file=replace(state, open_bytes=open_bytes))
             refuse = partial(self._refuse, part, file, Block(block.numbers, block.rows), first)

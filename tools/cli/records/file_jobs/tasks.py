@@ -11,6 +11,8 @@ from ringlog.tools.cli.records.file_jobs import names
 from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
 from ringlog.tools.cli.records.folders import CsvHeader
 
+UPLOAD_HINT = "add --min-age, or upload under a name that begins with _ and rename the file"
+
 _SAME_TIME_S = 1
 """Files that are copied together get their times in any order."""
 
@@ -22,6 +24,8 @@ class Rules(NamedTuple):
     reuses_names: bool
     options: int
     """A checksum of how files are read."""
+    min_age_s: float = 0
+    """How long a delivery must be unchanged before it is sent."""
 
     @property
     def are_logs(self) -> bool:
@@ -61,6 +65,7 @@ class Plan:
     logs: Mapping[str, list[Task]] = dataclasses.field(default_factory=dict)
     """The files of each log, the oldest first."""
     notes: list[str] = dataclasses.field(default_factory=list)
+    warnings: list[str] = dataclasses.field(default_factory=list)
     replaced: list[str] = dataclasses.field(default_factory=list)
     """The parts whose files are gone, and whose names other files have taken."""
     edited: list[Task] = dataclasses.field(default_factory=list)
