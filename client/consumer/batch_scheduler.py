@@ -7,11 +7,12 @@ nack into those of the whole batch, so cancellation, time limits and closing wor
 from collections.abc import Callable, Iterable, Sequence
 
 from ringlog.client.consumer.group_operations import Group
-from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, log
+from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, handling, log
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
 from ringlog.client.group.batches import Batches
 from ringlog.client.group.failure_reasons import Reason
+from ringlog.client.group.failures import dead_letter_log
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
 
@@ -80,12 +81,18 @@ class BatchHandler:
 
     def reject(self, _first: Record, /, reason: Reason = "") -> bool:
         """Fail the batch. The reason decides what becomes of the records at fault."""
+        core = self._group.core
+        dead_letters = core.failures.dead_letters
         with self._group.changed:
+            noted = dead_letters.noted
             self._batches.on_failure(reason, monotonic_ms())
-            core = self._group.core
+            if (turn := handling.get()) is not None:
+                turn.has_given_up = dead_letters.noted > noted
+            entries = dead_letters.take()
             has_news = core.in_flight.is_urgent or core.failures.is_paused
         if has_news:
             self._group.wake()
+        dead_letter_log.write(entries)
         return True
 
 

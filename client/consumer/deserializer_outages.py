@@ -42,6 +42,7 @@ class DeserializerOutages:
         core, record = self._group.core, error.record
         cause, response = diagnose(error.__cause__, core.failures.policy.pause_on)
         call = FailedCall([record], Source.DESERIALIZER, cause, error.cause, response=response)
+        log_dead_letter = None
         with self._group.changed:
             if not core.in_flight.is_open(record):
                 return True
@@ -53,6 +54,7 @@ class DeserializerOutages:
                 if self._errors == "fail":
                     return False
                 core.in_flight.discard_undecodable(record, error.cause)
+                log_dead_letter = self._monitor.log_dead_letter
             elif was_paused and verdict.action is Action.HOLD and not core.is_shared:
                 # The queued records came before this one, and one of them may end the pause.
                 core.take_back([record])
@@ -61,7 +63,9 @@ class DeserializerOutages:
                 core.failures.apply([(call, verdict)], now_ms)
             if verdict.action is Action.HOLD:
                 self._monitor.postpone(error.cause, now_ms)
-        if self._log_throttle.count(is_last, now_ms):
+        if log_dead_letter is not None:
+            log_dead_letter(error)
+        elif self._log_throttle.count(is_last, now_ms):
             log.warning("%s (attempt %d)", error.cause, record.attempt)
         self._group.wake()
         return True

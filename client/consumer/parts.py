@@ -2,14 +2,17 @@
 
 import random
 from collections.abc import Callable
+from functools import partial
 
 from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.topic_watcher import TopicWatcher
+from ringlog.client.errors import DeserializationFailed
 from ringlog.client.fetch.fetcher import RESETS, Lost
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.group.config import GroupConfig
+from ringlog.client.group.failures import dead_letter_log
 from ringlog.client.group.failures.actions import FailureActions
 from ringlog.client.group.failures.policy import FailurePolicy
 from ringlog.client.group.in_flight import InFlightRecords
@@ -111,7 +114,19 @@ class ConsumerParts:
         client.attach(group.driver)
         if self.poller.deserializes:
             shown = self.poller.deserializing
+            if core.in_flight.rejects_undecodable:
+                shown.log_dead_letter = partial(_log_invalid, core, self.agent.changed)
             client.attach(
                 DeserializerWatchdog(core, self.prefetched, shown, self.agent.changed, group.wake)
             )
         return core
+
+
+def _log_invalid(core: GroupCore, changed: StateCondition, error: DeserializationFailed) -> None:
+    """Log a record that is dead-lettered because it cannot be deserialized."""
+    dead_letters = core.failures.dead_letters
+    with changed:
+        settings = core.member.group_settings
+        dead_letters.note_invalid(error.record, error.cause, error.__cause__, settings)
+        entries = dead_letters.take()
+    dead_letter_log.write(entries)

@@ -11,7 +11,6 @@ from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.consumer.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.failure_reasons import Reason, reason_of, text_of
-from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 from ringlog.client.runtime.signal_safe import Monitor
 from tests.unit.client.group.scheduler_world import PrefetchedRecords, record
@@ -64,24 +63,6 @@ def test_handler_exceptions_are_logged_with_a_traceback_and_rate_limited(
     )
     assert caplog.text.count("one.offset / 0") == 5
     assert "t-0: the handler raised an exception at offset 0, attempt 1" in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("topic", "counts", "is_logged"),
-    [("auto", True, True), ("", True, False), ("auto", False, False)],
-)
-def test_last_attempt_is_logged_despite_the_rate_limit(
-    caplog: pytest.LogCaptureFixture, topic: str, *, counts: bool, is_logged: bool
-) -> None:
-    ready, consumer = (
-        PrefetchedRecords(*map(record, range(9)), record(9, attempt=2)),
-        RecordingConsumer(),
-    )
-    ready.core.member.group_settings = GroupSettings(max_attempts=2, dead_letter_topic=topic)
-    consumer.counts = counts
-    handle_all(ready, consumer, lambda one: one.offset / 0)
-    assert caplog.text.count("the last") == is_logged
-    assert ("9, attempt 2, the last allowed by max_attempts=2" in caplog.text) == is_logged
 
 
 def test_handler_returning_a_coroutine_fails_its_record() -> None:
