@@ -5,6 +5,7 @@ left to pydantic, which is imported only after the application has passed one of
 """
 
 import json
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
@@ -46,6 +47,8 @@ def dump_other(value: object) -> object:
         return to_standard(value)
     if isinstance(value, msgspec.Raw):
         return msgspec.json.decode(value)
+    if isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ())):
+        return str.__str__(str(value))  # a lazy string, as from `gettext_lazy`
     # The `json` module writes a subclass as its base, whatever methods it overrides.
     if isinstance(value, str):
         return str.__str__(value)

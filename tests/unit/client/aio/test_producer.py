@@ -142,7 +142,7 @@ async def test_concurrent_tasks_share_one_metadata_lookup(broker: ScriptedBroker
         ("t", {"partition": 1}, UnknownPartition),
         ("t", {"partition": "0"}, InvalidArgument),
         ("t", {"timestamp_ms": -5}, InvalidArgument),
-        ("t", {"key": 5}, InvalidArgument),
+        ("t", {"key": 5.0}, InvalidArgument),
         ("t", {"value": b"x" * (11 << 20)}, RecordTooLarge),
         ("localhost:5555", {}, UnknownTopic),
     ],

@@ -141,7 +141,7 @@ def test_batches_are_sent_compressed(broker: ScriptedBroker, codec) -> None:
         ("t", {"partition": "0"}, InvalidArgument),
         ("t", {"timestamp_ms": -5}, InvalidArgument),
         ("t", {"timestamp_ms": 1.5}, InvalidArgument),
-        ("t", {"key": 5}, InvalidArgument),
+        ("t", {"key": 5.0}, InvalidArgument),
         ("t", {"headers": {"a": 5}}, InvalidArgument),
         ("t", {"value": 5}, InvalidArgument),
         ("t", {"value": b"x" * (11 << 20)}, RecordTooLarge),
