@@ -178,6 +178,18 @@ def test_readers_outwait_a_quota_and_name_it(broker, admin, monkeypatch, caplog)
     assert caplog.text.count("quota of 123,456 bytes per second") == 1
 
 
+def test_one_rule_lets_a_group_redrive_and_a_refusal_names_the_option(broker, admin):
+    key = broker.add_user("billing", "read,redrive,purge", topic="orders", group="billing")
+    on_group = [one.operation for one in admin.list_acls("billing") if one.resource == "group"]
+    assert on_group == ["read"]
+    produce(broker, "orders", b"x")
+    work_off(broker, key, bool)
+    with broker.admin(key) as own:
+        with pytest.raises(NotAuthorized, match="with --only-this-group"):
+            own.redrive("orders", "billing")
+        assert own.redrive("orders", "billing", only_this_group=True).redriven == 1
+
+
 @pytest.mark.parametrize("right", [pytest.param("write", marks=pytest.mark.long), "redrive"])
 def test_a_redrive_outwaits_a_quota_for_writing(broker, admin, caplog, right):
     key = broker.add_user("billing", f"read,{right}", topic="orders")

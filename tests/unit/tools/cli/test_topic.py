@@ -103,7 +103,15 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> type[Admin]:
             "altered orders",
         ),
         ("delete orders", ("delete_topic", "orders"), "deleted orders"),
-        ("add-partitions orders 8", ("add_partitions", "orders", 8), "orders now has 8 partitions"),
+        (
+            "add-partitions orders 8",
+            ("add_partitions", "orders", 8),
+            (
+                "orders now has 8 partitions\nwarning: a key's next records may go to another "
+                "partition than its stored ones, so a replay or a lagging group can see that key's "
+                "records out of order"
+            ),
+        ),
         (
             "delete-records orders --partition 1 --before-offset -1",
             ("delete_records", "orders", 1, -1),
