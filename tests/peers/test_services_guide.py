@@ -26,6 +26,32 @@ SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "test", ["127.0.0.1"], "wsgi"
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db"}}
 """,
+    # The worker's module is the one that the manual of 0.8.0 showed.
+    "jobs.py": """
+import django
+django.setup()
+
+from django.contrib.auth.models import User
+from django.db import close_old_connections
+
+def welcome(user_id: int) -> None:
+    close_old_connections()  # as Django does for each request
+    print("welcome", User.objects.get(id=user_id).username)
+""",
+    "views.py": """
+from django.contrib.auth.models import User
+from django.db import transaction
+from django.http import HttpResponse
+from ringlog.client import BatchProducer
+
+producer = BatchProducer(value_serializer="json")
+
+@transaction.atomic
+def sign_up(request):
+    user = User.objects.create(username=request.POST["name"])
+    transaction.on_commit(lambda: producer.send_and_wait("users", user.id, timeout=2))
+    return HttpResponse()
+""",
     "wsgi.py": """
 from django.core.wsgi import get_wsgi_application
 from django.urls import path
@@ -158,7 +184,7 @@ def test_django_sends_under_preloading_gunicorn_and_runs_in_a_worker(project, br
     serve = f"gunicorn --preload --workers 2 --no-control-socket --bind {HOST}:{port} wsgi"
     with project.running(serve):
         assert [post(port, "/", data={"name": name}) for name in ("ann", "bo")] == [200, 200]
-    work = re.search(r"=settings (ringlog worker .*)", GUIDE)[1]
+    work = "ringlog worker jobs:welcome --topic users --group mail"
     assert project.run(f"{work} --until-end") == "welcome ann\nwelcome bo\n"
 
 

@@ -1,6 +1,7 @@
 """Import a worker's function, and derive its argument from the annotation."""
 
 import inspect
+import os
 import pkgutil
 import sys
 import traceback
@@ -133,6 +134,31 @@ def load(target: str) -> Function:
     return Function(call, _resolve(target, annotation, body), is_async)
 
 
+def set_up_django() -> None:
+    """Load Django's settings and apps, as `manage.py` does, or raise InvalidArgument."""
+    sys.path.insert(0, str(Path.cwd()))
+    try:
+        django = pkgutil.resolve_name("django:")
+    except ModuleNotFoundError:
+        raise InvalidArgument(
+            "--django needs Django, which is not installed",
+            hint="install ringlog in the environment of your Django project",
+        ) from None
+    if not os.environ.get("DJANGO_SETTINGS_MODULE"):
+        raise InvalidArgument(
+            "--django needs the variable DJANGO_SETTINGS_MODULE",
+            hint="set it to the module that manage.py names, such as mysite.settings",
+        )
+    try:
+        django.setup()
+    except (Exception, SystemExit) as error:
+        traceback.print_exc()
+        raise InvalidArgument(
+            f"setting up Django raised {error!r}",
+            hint="start the worker in the directory of manage.py, and see the traceback above",
+        ) from error
+
+
 def load_exception(name: str) -> type[BaseException]:
     """Import the class for `--pause-on`: `module:Class`, `module.Class` or a built-in name."""
     module, _, attribute = name.rpartition(":" if ":" in name else ".")
@@ -159,9 +185,10 @@ def import_object(target: str) -> object:
             hint = f"start the worker in its directory, or set PYTHONPATH; {_EXAMPLE}"
             raise InvalidArgument(f"there is no module {module!r}", hint=hint) from None
         traceback.print_exc()
-        raise InvalidArgument(
-            f"importing {module} raised {error!r}", hint="see the traceback above"
-        ) from error
+        hint = "see the traceback above"
+        if type(error).__name__ in {"AppRegistryNotReady", "ImproperlyConfigured"}:
+            hint += "; a module that uses Django's models needs --django"
+        raise InvalidArgument(f"importing {module} raised {error!r}", hint=hint) from error
     try:
         for part in name.split("."):
             found = getattr(found, part)

@@ -1,0 +1,183 @@
+"""Dead letters are logged as errors, so that error trackers report them."""
+
+import logging
+import threading
+
+import pytest
+
+from ringlog.client import BadRecords, RejectRecord, RetryLater
+from ringlog.client.group.failures.dead_letter_log import WINDOW_MS, DeadLetterLog
+from ringlog.client.record import Record
+from tests.fixtures.clients import consumer_of, make_topic, read
+from tests.kit.test_worker import Shop
+
+SILENCING = """
+import logging.config
+def silence():
+    logging.config.dictConfig({"version": 1})
+def silencing_lifespan():
+    silence()
+    yield
+silence()
+"""
+SENTRY = """
+import logging, sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.transport import Transport
+
+class Noting(Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            note("events", event["exception"]["values"][-1]["type"] + ":" + event["user"]["id"])
+
+sentry_sdk.init(
+    "http://key@127.0.0.1:9/1", transport=Noting, auto_enabling_integrations=False,
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+)
+
+def book(order: dict):
+    sentry_sdk.set_user({"id": order["customer"]})
+    order["totl"]
+"""
+
+
+def dead_letter_entries(caplog):
+    return [one for one in caplog.records if "dead letter" in one.getMessage()]
+
+
+def run(clients, broker, handle, method="run", records=1, **settings):
+    make_topic(broker.address, "t", records=records)
+    settings = {"max_attempts": 2, "retry_backoff_ms": 1, **settings}
+    with clients.consumer(broker.address, "t", group_id="g", **settings) as consumer:
+        getattr(consumer, method)(handle, until_end=True)
+
+
+def raising(error):
+    def handle(_):
+        raise error
+
+    return handle
+
+
+@pytest.mark.parametrize("method", ["run", "run_batches"])
+def test_only_the_last_attempt_is_an_error(clients, broker, caplog, method):
+    run(clients, broker, raising(error := KeyError("totl")), method)
+    entries = [one for one in caplog.records if one.exc_info]
+    assert [(one.levelname, one.exc_info[1]) for one in entries] == [
+        ("WARNING", error),
+        ("ERROR", error),
+    ]
+    assert entries[1].getMessage() == (
+        "t-0: offset 0 will become a dead letter, because its last attempt failed (attempt 2): "
+        "KeyError: 'totl'"
+    )
+
+
+@pytest.mark.parametrize(
+    ("error", "level"), [(RetryLater("busy"), "ERROR"), (RejectRecord("declined"), "WARNING")]
+)
+def test_a_handlers_decision(clients, broker, caplog, error, level):
+    run(clients, broker, raising(error))
+    (entry,) = dead_letter_entries(caplog)
+    assert entry.levelname == level
+    assert entry.getMessage().endswith(str(error))
+
+
+def test_each_bad_record_of_a_batch_has_its_own_error(clients, broker, caplog):
+    def handle(records):
+        raise BadRecords({index: KeyError(one.offset) for index, one in enumerate(records)})
+
+    run(clients, broker, handle, "run_batches", records=3, max_attempts=1)
+    assert sorted(one.exc_info[1].args for one in dead_letter_entries(caplog)) == [(0,), (1,), (2,)]
+
+
+def test_an_invalid_value_is_an_error(clients, broker, caplog):
+    run(clients, broker, print, value_type=dict, deserialization_errors="dead-letter")
+    (entry,) = dead_letter_entries(caplog)
+    assert (entry.levelname, type(entry.exc_info[1]).__name__) == ("ERROR", "ValidationError")
+    assert entry.getMessage().startswith("cannot deserialize t-0 at offset 0")
+
+
+def test_an_outage_at_the_last_attempt_is_no_dead_letter(clients, broker, caplog):
+    errors = [ConnectionError(), ConnectionError()]
+
+    def handle(_):
+        if errors:
+            raise errors.pop()
+
+    run(clients, broker, handle, max_attempts=1, pause_on=[ConnectionError])
+    assert [one for one in caplog.records if one.levelno >= logging.ERROR] == []
+    assert "the handler raised an exception" in caplog.text
+
+
+def test_a_poll_loops_last_nack_is_an_error(broker, caplog):
+    make_topic(broker.address, "t", records=1)
+    with consumer_of(broker.address, "t", group_id="g", max_attempts=1) as consumer:
+        consumer.nack(*read(consumer, 1), reason="no stock")
+    assert [one.levelname for one in dead_letter_entries(caplog)] == ["ERROR"]
+
+
+def test_a_record_without_a_dead_letter_topic_is_said_to_be_dropped(clients, broker, caplog):
+    run(clients, broker, raising(RejectRecord("declined")), dead_letter_topic=None)
+    assert "offset 0 will be dropped" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "settings", [{}, {"value_type": dict, "deserialization_errors": "dead-letter"}]
+)
+def test_a_flood_is_summarized(clients, broker, caplog, settings):
+    run(clients, broker, raising(KeyError()), records=200, max_attempts=1, **settings)
+    *errors, summary = dead_letter_entries(caplog)
+    assert [one.levelname for one in errors] == ["ERROR"] * 5
+    assert "not logged one by one: 195 (" in summary.getMessage()
+
+
+def test_each_minute_has_its_own_entries_and_summary(caplog):
+    log = DeadLetterLog()
+    for now_ms in (0, WINDOW_MS + 1):
+        for _ in range(7):
+            log.note_last_attempt(Record(topic="t"), "no", KeyError())
+        log.step(now_ms)
+        log.step(now_ms + WINDOW_MS)
+    assert [one.levelname for one in caplog.records] == (["ERROR"] * 5 + ["WARNING"]) * 2
+
+
+def test_a_slow_log_handler_does_not_block_the_consumer(broker):
+    finished = []
+
+    class Mailing(logging.Handler):
+        def emit(self, record):
+            other = threading.Thread(target=consumer.health)  # it needs the consumer's lock
+            other.start()
+            other.join(10)
+            finished.append(not other.is_alive())
+
+    make_topic(broker.address, "t", records=1)
+    logging.getLogger("ringlog.client").addHandler(handler := Mailing(logging.ERROR))
+    try:
+        with consumer_of(broker.address, "t", group_id="g", max_attempts=1) as consumer:
+            consumer.run(raising(KeyError()), until_end=True)
+    finally:
+        logging.getLogger("ringlog.client").removeHandler(handler)
+    assert finished == [True]
+
+
+def worker_log(shop, code, *arguments):
+    with (shop.folder / "shop.py").open("a") as module:
+        module.write(code)
+    with shop.worker(*arguments, "--until-end", "--max-attempts=1") as process:
+        return process.stderr.read().decode()
+
+
+@pytest.mark.parametrize("options", [[], ["--lifespan", "shop:silencing_lifespan"]])
+def test_the_applications_logging_settings_do_not_silence_a_worker(tmp_path, broker, options):
+    shop = Shop(tmp_path, broker.address)
+    shop.send({"total": -1})
+    assert "ValueError: the total is negative" in worker_log(shop, SILENCING, "charge", *options)
+
+
+def test_sentry_gets_each_dead_letter_with_its_own_user(tmp_path, broker):
+    shop = Shop(tmp_path, broker.address)
+    shop.send({"customer": "a"}, {"customer": "b"}, {"customer": "c"})
+    worker_log(shop, SENTRY, "book", "--concurrency=3")
+    assert sorted(shop.lines("events")) == ["KeyError:a", "KeyError:b", "KeyError:c"]
