@@ -3,12 +3,15 @@
 import contextlib
 import random
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import msgspec
 import pytest
 
+from ringlog import speedups
 from ringlog.client.consumer.record_decoder import (
     MAX_DECODED_BATCHES,
+    QUICK_TAKE_MS,
     UNPACKED_BYTES,
     RecordDecoder,
 )
@@ -366,3 +369,27 @@ def test_few_compressed_batches_stay_decoded_for_suspended_partitions() -> None:
     for fetch_state in fetch_states:
         fetch_state.paused = False
     assert sorted(world.offsets()) == [4] * len(fetch_states) + [5] * len(fetch_states)
+
+
+@pytest.mark.skipif(not speedups.EXTENSION_LOADED, reason="only the C extension joins batches")
+def test_one_partition_fills_a_take_only_while_the_application_is_quick() -> None:
+    world = FetchWorld(
+        4, limits=LIMITS._replace(max_bytes=10**7, partition_bytes=10**6, buffer_bytes=10**8)
+    )
+    for number in range(4):
+        for _ in range(2_000):
+            world.leader.append(number, 1)
+    world.assign(*range(4))
+    world.exchange()
+    world.decoder = RecordDecoder(
+        world.fetcher, nullcontext(), None, None, pace_ms=lambda: world.now_ms
+    )
+
+    def partitions_in_take(after_ms: int) -> int:
+        world.now_ms += after_ms
+        return len({one.partition for one in world.take(200)})
+
+    assert [partitions_in_take(QUICK_TAKE_MS) for _ in range(3)] == [4, 4, 4]
+    assert [partitions_in_take(1) for _ in range(4)][-1] == 1
+    # The batches that were joined for the quick application last for one round.
+    assert [partitions_in_take(QUICK_TAKE_MS) for _ in range(12)][-4:] == [4, 4, 4, 4]
