@@ -50,6 +50,10 @@ The checksum is always encoded as a msgpack uint32: the marker byte `0xce` and f
 is the CRC-32C of the header up to and including that marker, followed by all payload frames. A
 client may omit the checksum, and then receives responses without one.
 
+A broker has just checked the batches of a fetch response. For large batches it therefore derives
+the message's checksum from their CRCs, without reading them again. If a batch is damaged after that
+check, the client sees a wrong checksum and fetches again.
+
 The broker does not execute a request whose checksum is wrong. Since the correlation id may be
 corrupt too, it sends an error with correlation id {framing.UNKNOWN_CORRELATION}. The client then
 reconnects and resends all outstanding requests. It does the same when a response is corrupt.
