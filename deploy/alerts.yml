@@ -231,3 +231,25 @@ groups:
           summary: "Group {{ $labels.group }} has had no member for a day, and records of {{ $labels.topic }} expire unread"
           description: >-
             Start its consumers. If it is no longer used, run: ringlog group delete -- '{{ reReplaceAll "'" "'\\''" $labels.group }}'
+
+  - name: ringlog-outboxes
+    rules:
+      - alert: RinglogOutboxStuck
+        expr: >
+          max by (job) (ringlog_outbox_oldest_row_age_seconds) > 300
+          or max by (job) (max_over_time(ringlog_outbox_health{state="ok"}[5m])) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Events wait in the outbox of {{ $labels.job }}"
+          description: "The relay's log names the outage, or the refused row and its remedy."
+
+      - alert: RinglogOutboxRelayDown
+        expr: >
+          max by (job) (max_over_time(ringlog_outbox_oldest_row_age_seconds[1d]))
+          unless max by (job) (ringlog_outbox_oldest_row_age_seconds)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No relay delivers the outbox of {{ $labels.job }}"
+          description: "Read the relay's log, and start it again."

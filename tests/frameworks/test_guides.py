@@ -18,6 +18,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 SETTINGS = """
 SECRET_KEY, ROOT_URLCONF, ALLOWED_HOSTS = "test", "mysite.urls", ["testserver"]
 INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes", "accounts"]
+INSTALLED_APPS += ["ringlog.django"]
 LOGGING = {"version": 1}
 """
 URLS = """
@@ -98,6 +99,7 @@ def mysite(tmp_path, postgres, broker):
 
 def sign_up(project, name):
     project.run(f"django shell -c {shlex.quote(SIGN_UP % name)}")
+    project.run("django ringlog_relay --until-end")
 
 
 @pytest.mark.parametrize("function", ["welcome", "welcome_async"])

@@ -15,6 +15,7 @@ EXPECTED = {
     "envelope.py": "bookings: [('anna', 1250)]\n",
     "group_worker.py": "shipped the piano on attempt 2\ndead letters: 1\n",
     "ingest.py": "stored 20000 records",
+    "outbox.py": "bookings: [12, 30]\n",
     "pipeline.py": "rows in the database: 199\nrows after the redrive: 200\n",
     "replay.py": "minutes:\n  offset 3: 20 minutes ago\n  offset 4: 10 minutes ago\n",
     "tables.py": "stored 4 rows\nanna drove 15 km on Monday\nben drove 7 km on Monday\n",

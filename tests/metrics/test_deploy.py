@@ -4,7 +4,11 @@ import json
 import re
 
 import pytest
+from prometheus_client import generate_latest
 
+from ringlog._outbox.relay import Relay
+from ringlog.sqlalchemy.database import UrlDatabase
+from ringlog.tools.cli.outbox.metrics import RelayCollector
 from tests.metrics.scraping import get
 from tests.repo.source_tree import ROOT
 
@@ -14,7 +18,8 @@ METRIC = re.compile(r"\b((?:ringlog|process)_[a-z_]+?)(?:_bucket)?\b")
 
 @pytest.fixture
 def exported(listener):
-    return set(re.findall(r"^# TYPE (\w+)", get(listener, "/metrics")[1], re.MULTILINE))
+    of_relay = generate_latest(RelayCollector(Relay(UrlDatabase("sqlite://"), None))).decode()
+    return set(re.findall(r"^# TYPE (\w+)", get(listener, "/metrics")[1] + of_relay, re.MULTILINE))
 
 
 def test_alerts_and_dashboard_use_only_exported_metrics(exported):

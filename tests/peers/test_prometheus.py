@@ -304,3 +304,23 @@ def test_a_quiet_healthy_cluster_raises_no_alert(programs, tmp_path, zookeeper):
             probes = 'sum(increase(ringlog_requests_total{api="list_offsets"}[5m]))'
             prometheus.wait_for(f"{probes} > bool 24", 1)
             assert prometheus.firing() == {}
+
+
+def test_outbox_alerts(programs, tmp_path):
+    age, healthy = "ringlog_outbox_oldest_row_age_seconds", "ringlog_outbox_health"
+    series = {
+        f'{age}{{job="fine"}}': "0x30",
+        f'{healthy}{{job="fine", state="ok"}}': "1x30",
+        f'{age}{{job="behind"}}': "0+60x30",
+        f'{age}{{job="without-database"}}': "0x30",
+        f'{healthy}{{job="without-database", state="ok"}}': "1x5 0x25",
+        f'{age}{{job="gone"}}': "0x5",
+    }
+    expected = firing_by(
+        "alertname, job",
+        "25m",
+        '{alertname="RinglogOutboxStuck", job="behind"}',
+        '{alertname="RinglogOutboxStuck", job="without-database"}',
+        '{alertname="RinglogOutboxRelayDown", job="gone"}',
+    )
+    evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)

@@ -94,7 +94,12 @@ LIBRARY_HOMES = {
     "sqlite3": ("broker/scheduled/", "ringlog/", "tools/", "tests/", "examples/"),
     "obstore": ("copying/stores.py", "copying/store_errors.py", "tests/"),
     "re2": ("broker/kafka/groups/", "tools/stubs/"),
-    "prometheus_client": ("broker/metrics/", "tools/cli/worker/metrics.py", "tests/"),
+    "prometheus_client": (
+        "broker/metrics/",
+        "tools/cli/worker/metrics.py",
+        "tools/cli/outbox/metrics.py",
+        "tests/",
+    ),
     "opentelemetry": ("client/tracing.py", "tests/"),
     "starlette": (
         "services/console/",

@@ -110,8 +110,8 @@ mypy and pyright find without any configuration.
    `ringlog.client.cluster_info.BalancerStatus`, and the `Acl`, `UserInfo` and `ScramVerifier` of
    `Admin`'s methods.
 3. The exported and documented names of `ringlog.pubsub`, `ringlog.queue`, `ringlog.testing`,
-   `ringlog.envelope`, `ringlog.idempotency`, `ringlog.schemas` and `ringlog.celery`, and `cli` and
-   `main` from `ringlog.tools.cli`.
+   `ringlog.envelope`, `ringlog.idempotency`, `ringlog.schemas`, `ringlog.celery`,
+   `ringlog.django` and `ringlog.sqlalchemy`, and `cli` and `main` from `ringlog.tools.cli`.
 4. The classes, functions and constants of the modules below that any release's API snapshot in
    `tests/compat` lists.
 

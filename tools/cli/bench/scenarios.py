@@ -611,6 +611,22 @@ def _idle_consumers(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_grids({"idle": idle_consumers.measure(data_dir, **sizes)})
 
 
+@scenario(
+    "outbox",
+    shared.count("--records", 1_000_000, "Rows in the larger backlog."),
+    shared.seconds(10),
+    click.option(
+        "--database-url", metavar="URL", help="An empty database. Default: a temporary SQLite file."
+    ),
+)
+def _outbox(data_dir: Path | None, database_url: str | None, **sizes: int) -> Outcome:
+    """Measure an outbox's relay: its rate, latency, idle CPU and memory."""
+    require_extra("this benchmark", "sqlalchemy", "sqlalchemy")
+    from ringlog.tools.bench.jobs import outbox
+
+    return of_grids({"outbox": outbox.measure(data_dir, database_url, **sizes)})
+
+
 @scenario("values", shared.count("--records", 100_000, "Objects per run with `send`."), shared.runs)
 def _values(data_dir: Path | None, **sizes: int) -> Outcome:
     """Compare sending models, dataclasses and structs with encoding them yourself."""

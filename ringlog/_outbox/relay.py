@@ -1,0 +1,371 @@
+"""The relay, which stores each row of an outbox in the cluster exactly once.
+
+1. It takes its transactional id. That fences any other relay and decides its transaction.
+2. It reads the position, which lists the last committed batch, and deletes those rows.
+3. It reads the oldest rows, commits them together with a position that lists them, and deletes
+   them. It repeats this step, and returns to step 2 after any failure.
+
+So at most one batch is in both places, and the position names it. A relay deletes only rows that it
+knows to be committed, so one that was frozen or fenced can do no harm when it continues.
+
+A topic whose row the cluster refuses is held: its rows stay in the table, in order, and the other
+topics go on.
+"""
+
+import logging
+import time
+from collections.abc import Iterable
+from contextlib import ExitStack
+from typing import NamedTuple
+
+import msgspec
+
+from ringlog._outbox import position
+from ringlog._outbox.position import Position
+from ringlog._outbox.rows import Row
+from ringlog._outbox.table import (
+    Database,
+    DatabaseFailed,
+    Identity,
+    Table,
+    check_name,
+    delete_statement,
+)
+from ringlog.client import Admin, BatchProducer, Consumer, errors
+from ringlog.client.errors import InvalidArgument, RinglogError
+from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.producer.delivery import Delivery
+from ringlog.storage.shell import shell_command
+
+BATCH_ROWS = 2_000
+BATCH_BYTES = 4 << 20
+POLL_MS = 50
+MAX_POLL_MS = 1_000
+OUTAGE_RETRY_MS = 500
+REFUSAL_RETRY_MS = 5_000
+AGE_INTERVAL_MS = 1_000
+REMINDER_MS = 60_000
+TRANSACTION_TIMEOUT_MS = 5_000
+"""How long readers wait behind a relay that was killed, unless another takes over sooner."""
+
+_FATAL = (
+    errors.NotAuthorized,
+    errors.AuthenticationFailed,
+    errors.UnsupportedVersion,
+    errors.ClientClosed,
+    InvalidArgument,
+)
+"""Waiting cannot cure these. If they concern only one row's topic, that topic is held instead."""
+_NOT_THE_ROWS_FAULT = (
+    errors.TransactionAborted,
+    errors.UnknownTransaction,
+    errors.ProducerFenced,
+    errors.OutOfOrderSequence,
+    errors.DeadlineExceeded,
+    errors.ClientClosed,
+)
+
+log = logging.getLogger("ringlog.outbox")
+
+
+class Hold(NamedTuple):
+    """Why a topic is held, and when to try it again."""
+
+    row_id: int
+    report: RinglogError
+    retry_ms: int
+
+
+class Relay:
+    """One run of a relay. Other threads may read its public attributes and set `is_stopping`."""
+
+    def __init__(
+        self,
+        database: Database,
+        name: str | None,
+        *,
+        bootstrap_servers: str | None = None,
+        standby_servers: str | None = None,
+        credentials: str | None = None,
+    ) -> None:
+        self.is_stopping = False
+        self.outage = "starting"
+        """Why nothing can be sent, or ""."""
+        self.holds: dict[str, Hold] = {}
+        self.sent = 0
+        self.oldest_ms: int | None = None
+        """When the oldest row was inserted, as of the last look at the table."""
+        self.active_ms = monotonic_ms()
+        """When the latest round began."""
+        self._table = Table(database)
+        self._name = name if name is None else check_name(name)
+        self._servers = bootstrap_servers
+        self._standby_servers = standby_servers
+        self._credentials = credentials
+        self._clients = ExitStack()
+        self._identity: Identity | None = None
+        self._is_settled = False
+        """True while the table is known to have no row that is already in the cluster."""
+        self._max_rows = BATCH_ROWS
+        self._next_age_ms = 0
+        self._next_reminder_ms = 0
+
+    def run(self, *, until_end: bool = False) -> None:
+        """Relay until `is_stopping` is set, or with `until_end` until the table is empty.
+
+        Raises:
+            RinglogError: Another relay has taken over, or the settings or rights are wrong. With
+                `until_end`, also if rows are left because of a refusal or a stop.
+        """
+        with self._clients:
+            while not self.is_stopping:
+                self.active_ms = monotonic_ms()
+                try:
+                    is_idle = not self._round()
+                except errors.ProducerFenced as error:
+                    raise errors.ProducerFenced(
+                        f"another relay has taken over {self._topic}",
+                        hint="run one relay for each outbox, and give a copy of the database "
+                        "another name",
+                    ) from error
+                except _FATAL:
+                    raise
+                except (RinglogError, DatabaseFailed) as error:
+                    self._wait_out(error)
+                    continue
+                if self.outage not in {"", "starting"}:
+                    log.info("the outage is over")
+                self.outage = ""
+                if is_idle and until_end:
+                    for hold in self.holds.values():
+                        raise hold.report
+                    return
+                if is_idle:
+                    # Beside a long transaction, each poll passes all rows deleted since it began.
+                    took_ms = monotonic_ms() - self.active_ms
+                    _sleep(min(max(POLL_MS, 4 * took_ms), MAX_POLL_MS))
+        if until_end:
+            raise RinglogError("the relay was stopped before the end", hint="run it again")
+
+    def _wait_out(self, error: Exception) -> None:
+        self._is_settled = False
+        where = "database" if isinstance(error, DatabaseFailed) else "cluster"
+        outage = f"waiting for the {where}"
+        if outage != self.outage or monotonic_ms() >= self._next_reminder_ms:
+            self._next_reminder_ms = monotonic_ms() + REMINDER_MS
+            log.warning("%s: %s", outage, error)
+        self.outage = outage
+        _sleep(OUTAGE_RETRY_MS)
+
+    def _round(self) -> bool:
+        """Retry one held topic, and send one batch. Return False if there was nothing to do."""
+        if self._identity is None:
+            self._open(self._table.identity(self._name))
+        if monotonic_ms() >= self._next_age_ms:  # first, so that it goes on without the cluster
+            self.oldest_ms = self._table.oldest_ms()
+            self._next_age_ms = monotonic_ms() + AGE_INTERVAL_MS
+        self._settle()
+        has_retried = self._retry_held_topic()
+        self._settle()
+        rows = self._next_batch()
+        self._deliver(rows)
+        return has_retried or bool(rows)
+
+    # -- Taking over, and recovering --
+
+    def _open(self, identity: Identity) -> None:
+        """Create the producer. It lasts for the whole run: a new one would fence our successor."""
+        self._topic = position.PREFIX + identity.name
+        self._has_taken_over = False
+        self._producer = BatchProducer(
+            self._servers,
+            standby_servers=self._standby_servers,
+            credentials=self._credentials,
+            client_id="ringlog-outbox",
+            max_block_ms=TRANSACTION_TIMEOUT_MS,
+            request_timeout_ms=TRANSACTION_TIMEOUT_MS,  # so that an outage is reported soon
+            transactional_id=self._topic,
+            transaction_timeout_ms=TRANSACTION_TIMEOUT_MS,
+        )
+        self._clients.enter_context(self._producer)
+        self._identity = identity
+
+    def _settle(self) -> None:
+        """Find out which batch was committed last, and delete its rows."""
+        if self._is_settled:
+            return
+        if self._table.identity(self._name) != self._identity:
+            raise InvalidArgument("the database has been replaced", hint="start the relay again")
+        if not self._has_taken_over:
+            self._read_position()  # do not fence the relay of another database
+        with self._producer.transaction():
+            pass  # it begins only when the last transaction of this id has been decided
+        if (last := self._read_position()) is not None:
+            self._table.delete(last.ids, last.uuids)
+        self._is_settled = True
+        if not self._has_taken_over:
+            self._has_taken_over = True
+            log.info("relaying as %s", self._topic)
+
+    def _read_position(self) -> Position | None:
+        assert self._identity is not None
+        with Consumer(
+            bootstrap_servers=self._servers,
+            standby_servers=self._standby_servers,
+            credentials=self._credentials,
+            client_id="ringlog-outbox",
+        ) as consumer:
+            try:
+                last = position.read_position(consumer, self._topic)
+            except errors.UnknownTopic:
+                # If the topic exists, this broker has not heard of it yet. So always read again.
+                self._create_position_topic()
+                last = position.read_position(consumer, self._topic)
+        if last is not None and last.outbox != self._identity.uuid:
+            delete = shell_command("ringlog topic delete", self._topic)
+            raise InvalidArgument(
+                f"another database's outbox is named {self._identity.name!r} in this cluster",
+                hint=f"give this one another name. If the other database is gone, run: {delete}",
+            )
+        return last
+
+    def _create_position_topic(self) -> None:
+        def create(servers: str | None) -> None:
+            with Admin(servers, credentials=self._credentials) as admin:
+                admin.create_topic(self._topic, 1, config=position.TOPIC_SETTINGS, exist_ok=True)
+
+        try:
+            create(self._servers)
+        except (errors.NoBrokerReachable, errors.ReadOnly):
+            if self._standby_servers is None:
+                raise
+            create(self._standby_servers)
+
+    # -- Sending --
+
+    def _next_batch(self) -> list[Row]:
+        if not self.holds:
+            return self._table.read(self._max_rows, BATCH_BYTES)
+        # Reading by topic avoids passing the held rows, of which there may be millions.
+        topics = [one for one in self._table.topics() if one not in self.holds]
+        rows: list[Row] = []
+        free_bytes = BATCH_BYTES
+        for topic in topics[: self._max_rows]:
+            share = max(1, self._max_rows // len(topics))
+            found = self._table.read(share, BATCH_BYTES // len(topics), topic)
+            rows += found
+            free_bytes -= sum(len(row.value or b"") for row in found)
+            if free_bytes < -BATCH_BYTES:  # many topics begin with a row larger than their share
+                break
+        return rows
+
+    def _retry_held_topic(self) -> bool:
+        """Try the held topic that has been due longest, alone. Return False if none is due."""
+        if not self.holds:
+            return False
+        topic, hold = min(self.holds.items(), key=lambda item: item[1].retry_ms)
+        if hold.retry_ms > monotonic_ms():
+            return False
+        self.holds[topic] = hold._replace(retry_ms=monotonic_ms() + REFUSAL_RETRY_MS)
+        rows = self._table.read(self._max_rows, BATCH_BYTES, topic)
+        # These were aborted together with the refused row, or have been committed since.
+        earlier = [row for row in rows if row.id < hold.row_id]
+        if topic in self._deliver(earlier or rows[:1]):
+            return True
+        if earlier:
+            self.holds[topic] = hold
+        elif self._is_settled:
+            del self.holds[topic]
+            log.info("topic %r is no longer held", topic)
+        return True
+
+    def _deliver(self, rows: list[Row]) -> set[str]:
+        """Commit the rows and delete them. Return the topics that refused a row."""
+        if not rows:
+            return set()
+        refusals: dict[str, tuple[Row, RinglogError]] = {}
+        deliveries: list[tuple[Row, Delivery]] = []
+        self._is_settled = False
+        try:
+            committed = self._commit(rows, refusals, deliveries)
+        except errors.TransactionAborted as error:
+            self._producer.flush(TRANSACTION_TIMEOUT_MS / 1000)
+            if not (late := _late_refusals(deliveries)):
+                # A slow link or a quota may not let a batch of this size finish in time.
+                self._max_rows = max(1, len(rows) // 4)
+                if isinstance(error.__cause__, errors.NotAuthorized):  # for the position's topic
+                    raise error.__cause__ from None
+                raise
+            refusals |= late
+        else:
+            self.sent += len(committed.ids)
+            self._table.delete(committed.ids, committed.uuids)
+            self._is_settled = True
+            self._max_rows = min(BATCH_ROWS, 2 * self._max_rows)
+        for row, refusal in refusals.values():
+            self._hold(row, refusal)
+        return set(refusals)
+
+    def _commit(
+        self,
+        rows: list[Row],
+        refusals: dict[str, tuple[Row, RinglogError]],
+        deliveries: list[tuple[Row, Delivery]],
+    ) -> Position:
+        """Run one transaction. Fill in each topic's first refusal, and the rows that were sent."""
+        assert self._identity is not None
+        with self._producer.transaction() as tx:
+            for row in rows:
+                if row.topic in refusals:
+                    continue
+                try:
+                    delivery = tx.send(row.topic, row.value, row.key, row.record_headers())
+                except RinglogError as error:
+                    if not _is_refusal(error):
+                        raise
+                    refusals[row.topic] = row, error
+                else:
+                    deliveries.append((row, delivery))
+            sent = Position(
+                outbox=self._identity.uuid,
+                ids=[row.id for row, _ in deliveries],
+                uuids=[row.uuid for row, _ in deliveries],
+            )
+            if deliveries:
+                tx.send(self._topic, msgspec.json.encode(sent), position.KEY, partition=0)
+        return sent
+
+    def _hold(self, row: Row, error: RinglogError) -> None:
+        discard = f"to discard the row, run: {delete_statement(row)}"
+        report = RinglogError(
+            f"row {row.id} was refused, so it and the later rows of topic {row.topic!r} stay in "
+            f"the outbox: {error.cause}",
+            hint=f"{error.hint}; or {discard}" if error.hint else discard,
+        )
+        before = self.holds.get(row.topic)
+        is_new = before is None or before.row_id != row.id
+        if before is None or is_new or type(before.report.__cause__) is not type(error):
+            log.error("%s", report)
+        report.__cause__ = errors.own_copy(error)
+        # The first retry is at once, because it sends the topic's earlier rows.
+        retry_ms = monotonic_ms() + (0 if is_new else REFUSAL_RETRY_MS)
+        self.holds[row.topic] = Hold(row.id, report, retry_ms)
+
+
+def _is_refusal(error: RinglogError) -> bool:
+    return not (error.retriable or isinstance(error, _NOT_THE_ROWS_FAULT))
+
+
+def _late_refusals(
+    deliveries: Iterable[tuple[Row, Delivery]],
+) -> dict[str, tuple[Row, RinglogError]]:
+    """Return each topic's first row that the brokers refused after `send` had accepted it."""
+    refusals: dict[str, tuple[Row, RinglogError]] = {}
+    for row, delivery in deliveries:
+        if (error := delivery.exception(0)) is not None and _is_refusal(error):
+            refusals.setdefault(row.topic, (row, error))
+    return refusals
+
+
+def _sleep(duration_ms: int) -> None:
+    time.sleep(duration_ms / 1000)  # noqa: TID251 the database has no event to wait for

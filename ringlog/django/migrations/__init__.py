@@ -1,0 +1,1 @@
+"""The migrations of the app. Never change one that has been released."""

@@ -1,0 +1,163 @@
+"""The stores that keep the ids of `idempotent` in a SQLAlchemy database."""
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Generic, TypeVar
+
+from sqlalchemy import Connection, MetaData, event
+from sqlalchemy.orm import Session, SessionTransaction
+
+from ringlog._outbox.processed_ids import DatabaseStore, Result, no_wait, rolled_back_error
+from ringlog.client.errors import InvalidArgument
+from ringlog.client.network.engine import wall_ms
+from ringlog.client.runtime.config import check_function
+from ringlog.idempotency import DEFAULT_TTL_MS
+from ringlog.sqlalchemy.tables import processed_table
+
+if TYPE_CHECKING:  # the import needs greenlet
+    from sqlalchemy.ext.asyncio import AsyncSession  # noqa: F401 used in a quoted base class
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+
+@dataclass
+class _Call(Generic[S]):
+    """One running call of a handler."""
+
+    session: S
+    blocking: Session
+    """`session` itself, or the one that an async session wraps."""
+    transaction: SessionTransaction
+    may_commit: bool = False
+
+    def refuse_commit(self, session: Session) -> None:
+        """Keep the handler from committing a part of its writes, which a retry would repeat."""
+        if not (self.may_commit or session.in_nested_transaction()):
+            raise InvalidArgument(
+                "an idempotent handler must not commit its session",
+                hint="remove commit(), or use flush(); the store commits when the handler returns",
+            )
+
+
+class _SessionStore(DatabaseStore, Generic[S]):
+    def __init__(
+        self,
+        sessions: Callable[[], S],
+        metadata: MetaData,
+        *,
+        ttl_ms: int = DEFAULT_TTL_MS,
+        clock_ms: Callable[[], int] = wall_ms,
+    ) -> None:
+        """Add the table `ringlog_processed` to `metadata`, where `create_all` and Alembic find it.
+
+        Args:
+            sessions: Returns the session for a call: a `sessionmaker`, its async counterpart, or a
+                scoped session such as Flask-SQLAlchemy's `db.session`. It is closed afterwards.
+            metadata: That of your models.
+            ttl_ms: The time for which each id is remembered.
+            clock_ms: Returns the Unix time in milliseconds.
+        """
+        super().__init__(ttl_ms, clock_ms)
+        check_function("sessions", sessions)
+        self._sessions = sessions
+        self._table = processed_table(metadata)
+        self._calls: ContextVar[_Call[S] | None] = ContextVar("call", default=None)
+
+    @property
+    def session(self) -> S:
+        """The running handler's session. Its writes commit together with the message's id."""
+        return self._call().session
+
+    def _call(self) -> _Call[S]:
+        if (call := self._calls.get()) is None:
+            raise InvalidArgument(
+                "the store has a session only while a handler runs",
+                hint="use it inside a function that has @idempotent(store)",
+            )
+        return call
+
+    def _new_session(self) -> S:
+        if self._calls.get() is not None:
+            raise InvalidArgument(
+                "an idempotent handler called another with the same store",
+                hint="decorate only the outer handler",
+            )
+        return self._sessions()
+
+    @contextmanager
+    def _calling(self, session: S, blocking: Session) -> Iterator[None]:
+        call = _Call(session, blocking, blocking.get_transaction() or blocking.begin())
+        token = self._calls.set(call)
+        event.listen(blocking, "before_commit", call.refuse_commit)
+        try:
+            yield
+        finally:
+            event.remove(blocking, "before_commit", call.refuse_commit)
+            self._calls.reset(token)
+
+    def _connection(self) -> Connection:
+        call = self._call()
+        if call.blocking.get_transaction() is not call.transaction:
+            raise rolled_back_error()
+        return call.blocking.connection(bind_arguments={"clause": self._table.select()})
+
+    def _execute(self, statement: str) -> Result:
+        result = self._connection().exec_driver_sql(statement)
+        return Result(result.all(), 0) if result.returns_rows else Result((), result.rowcount)
+
+    def _is_mysql(self) -> bool:
+        return self._connection().dialect.name in {"mysql", "mariadb"}
+
+    def _keep(self) -> None:
+        call = self._call()
+        call.may_commit = True
+        call.blocking.commit()
+
+
+class SQLAlchemyStore(_SessionStore[Session]):
+    """Gives each call of a plain handler a session, and commits the message's id in it."""
+
+    def _check_handler(self, *, is_async: bool) -> None:
+        if is_async:
+            raise InvalidArgument("the handler is async", hint="use AsyncSQLAlchemyStore")
+
+    @contextmanager
+    def turn(self, message_id: str) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks it
+        """Open a session. Closing it rolls back whatever is uncommitted."""
+        session: object = self._new_session()
+        if not isinstance(session, Session):
+            raise _wrong_session(session, "a Session")
+        with session, self._calling(session, session):
+            yield no_wait()
+
+
+class AsyncSQLAlchemyStore(_SessionStore["AsyncSession"]):
+    """Gives each call of an async handler a session, and commits the message's id in it."""
+
+    def _check_handler(self, *, is_async: bool) -> None:
+        if not is_async:
+            raise InvalidArgument("the handler is not async", hint="use SQLAlchemyStore")
+
+    @asynccontextmanager
+    async def _async_turn(self, message_id: str) -> AsyncIterator[None]:  # noqa: ARG002 likewise
+        session = self._new_session()
+        if not hasattr(session, "sync_session"):
+            raise _wrong_session(session, "an AsyncSession")
+        async with session:
+            with self._calling(session, session.sync_session):
+                yield
+
+    async def call(self, method: Callable[[str], T], message_id: str) -> T:
+        """See `Store.call`."""
+        return await self.session.run_sync(lambda _: method(message_id))
+
+
+def _wrong_session(session: object, wanted: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"sessions returned {session!r:.100}, not {wanted}",
+        hint="give SQLAlchemyStore a sessionmaker, and AsyncSQLAlchemyStore an async_sessionmaker",
+    )

@@ -1,0 +1,139 @@
+"""`Outbox.send` and `AsyncOutbox.send`, as far as the consumer."""
+
+import asyncio
+import datetime
+import decimal
+import threading
+import uuid
+
+import pytest
+import sqlalchemy as sa
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+
+from ringlog._outbox.rows import MAX_ROW_BYTES
+from ringlog.client import InvalidArgument, RecordTooLarge, SerializationFailed
+from ringlog.sqlalchemy import AsyncOutbox, Outbox
+from tests.fixtures.waiting import until
+from tests.outbox.shop import Account, Base, outbox
+
+pytestmark = pytest.mark.cluster
+
+
+def values(broker, topic="orders"):
+    return [record.value for record in broker.records(topic)]
+
+
+def test_committed_rows_arrive_once_and_others_never(shop, local):
+    with shop.sessions.begin() as session:
+        order = {"total": decimal.Decimal("1.50"), "day": datetime.date(2027, 1, 2)}
+        headers = [("trace", b"\xff"), ("trace", None), ("ringlog.outbox_id", "of another")]
+        outbox.send(session, "orders", order, key="anna", headers=headers)
+        outbox.send(session, "orders", None, key=b"")
+        outbox.send(session, "orders", b"\0raw", value_serializer=None)
+    with shop.sessions() as session:
+        outbox.send(session, "orders", "rolled back")
+    shop.drain(local.address)
+    shop.drain(local.address)
+    first, tombstone, raw = local.records("orders")
+    assert (first.key, first.value) == (b"anna", b'{"total":"1.50","day":"2027-01-02"}')
+    assert list(first.headers[:2]) == headers[:2]
+    assert [name for name, _ in first.headers[2:]] == ["ringlog.outbox_id"]
+    assert uuid.UUID(first.headers[2][1].decode()).version == 4
+    assert (tombstone.key, tombstone.value, raw.key, raw.value) == (b"", None, None, b"\0raw")
+    assert shop.waiting() == []
+
+
+def test_async_sessions_connections_and_drivers(shop, local):
+    if "mariadb" in shop.url:
+        pytest.skip("no async driver is installed")
+    in_loop = AsyncOutbox(Base.metadata)
+
+    async def send():
+        engine = create_async_engine(shop.async_url)
+        async with AsyncSession(engine) as session:
+            await in_loop.send(session, "orders", 1)
+            await session.commit()
+            await in_loop.send(session, "orders", "rolled back")
+            with pytest.raises(InvalidArgument, match="AsyncOutbox"):
+                outbox.send(session, "orders", "never awaited")
+        async with engine.begin() as connection:
+            await in_loop.send(connection, "orders", 2)
+        with pytest.raises(InvalidArgument, match="not an AsyncSession"):
+            await in_loop.send(engine, "orders", "no transaction")
+        await engine.dispose()
+
+    asyncio.run(send())
+    shop.drain(local.address, url=shop.async_url)
+    assert values(local) == [b"1", b"2"]
+
+
+def test_many_rows_and_the_largest_keep_their_order(shop, local):
+    shop.send("orders", *range(2_500))
+    shop.send("orders", b"x" * MAX_ROW_BYTES, b"last", value_serializer=None)
+    shop.drain(local.address)
+    assert values(local) == [*(b"%d" % n for n in range(2_500)), b"x" * MAX_ROW_BYTES, b"last"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "error"),
+    [
+        (("two words", 1), InvalidArgument),
+        (("..", 1), InvalidArgument),
+        ((None, 1), InvalidArgument),
+        (("orders", object()), SerializationFailed),
+        (("orders", 1, 1.5), InvalidArgument),
+        (("orders", 1, None, {"count": 1}), InvalidArgument),
+        (("orders", "x" * MAX_ROW_BYTES), RecordTooLarge),
+    ],
+)
+def test_invalid_record_is_refused_in_the_transaction(small_shop, arguments, error):
+    with small_shop.sessions.begin() as session, pytest.raises(error):
+        outbox.send(session, *arguments)
+    assert small_shop.waiting() == []
+
+
+def test_engine_is_refused_because_it_has_no_transaction(small_shop):
+    with pytest.raises(InvalidArgument, match="not a Session or a Connection"):
+        outbox.send(small_shop.engine, "orders", 1)
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+def test_row_that_commits_after_a_later_one_is_not_skipped(shop, local):
+    with shop.engine.begin() as slow:
+        outbox.send(slow, "orders", "slow")
+        shop.send("orders", "quick")
+        shop.drain(local.address)
+    shop.drain(local.address)
+    assert values(local) == [b'"quick"', b'"slow"']
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+def test_pending_update_takes_its_lock_before_the_row_gets_its_id(shop, local):
+    def second_writer():
+        with shop.sessions(autoflush=False) as session, session.begin():
+            session.get(Account, 1).version = 2
+            outbox.send(session, "orders", 2)
+
+    shop.sql("INSERT INTO account VALUES (1, 0)")
+    with shop.sessions.begin() as session:
+        session.get(Account, 1, with_for_update=True).version = 1
+        (thread := threading.Thread(target=second_writer)).start()
+        until(lambda: shop.sql("SELECT pid FROM pg_locks WHERE NOT granted"))
+        outbox.send(session, "orders", 1)
+    thread.join()
+    shop.drain(local.address)
+    assert values(local) == [b"1", b"2"]
+
+
+def test_alembic_sees_the_tables_and_then_no_change(database_url):
+    engine = sa.create_engine(database_url.replace("postgresql:", "postgresql+psycopg:"))
+    Outbox(metadata := sa.MetaData())
+    with engine.begin() as connection:
+        changes = compare_metadata(MigrationContext.configure(connection), metadata)
+        added = {change[1].name for change in changes if change[0] == "add_table"}
+        assert added == {"ringlog_outbox", "ringlog_outbox_identity"}
+        metadata.create_all(connection)
+        assert compare_metadata(MigrationContext.configure(connection), metadata) == []
+    engine.dispose()
