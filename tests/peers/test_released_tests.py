@@ -55,6 +55,7 @@ MOVED = {
     'for module in ("producer", "consumer")': 'for module in ("producer", "record_iterator")',
     "failures.policy import MAX_PAUSE_MS": "config import MAX_PAUSE_MS",
     "type(MAX_PAUSE_MS)(": '__import__("ringlog._defaults")._defaults.as_default(',
+    'type(SCALED["max_pause_ms"])(': '__import__("ringlog._defaults")._defaults.as_default(',
     "str(getattr(Config(), host))": '"pulsar://localhost:6650"',
     'patch.setattr("ringlog.client.network.engine.time", clock)': (
         'patch.setattr("ringlog.client.network.engine.time", clock); '
