@@ -54,6 +54,13 @@ def test_failing_step_stops_no_other_and_keeps_its_section(report, tmp_path, mon
         assert ("% steal time" in page.read_text()) == warns
 
 
+def test_a_report_without_kafka_fails(report, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "empty cache"))
+    assert report("steady") == Exit.FAILED
+    assert "steady: Kafka is missing" in capsys.readouterr().err
+    assert (tmp_path / "out/steady.json").exists()  # with ringlog's own rows
+
+
 def saved_comparison(**rates):
     """The saved form of a comparison whose sides had these rates in three rounds."""
     rounds = {name: iter([1, *found]) for name, found in rates.items()}

@@ -93,7 +93,7 @@ def test_idle_consumers_benchmark_measures_both_modes(tmp_path):
 def test_waiting_benchmark_measures_each_case_in_each_way(tmp_path):
     rows = waiting.measure(tmp_path, logs=None, handlers=4, seconds=0.1, runs=1).rows
     assert [list(row) for row in rows.values()] == [["threads", "asyncio", "shared"]] * 4
-    assert 0 < max(share for row in rows.values() for share in row.values()) <= 1.2
+    assert 0 < max(share for row in rows.values() for share in row.values()) <= 1
 
 
 def test_steady_benchmark_measures_three_rates(tmp_path):

@@ -1,6 +1,6 @@
 """`ringlog bench waiting`: how busy `run` keeps handlers that wait, as for an API.
 
-Each call sleeps for 5 to 20 ms. At the ideal rate, every handler always sleeps. A run reads a
+Each call sleeps for a while. At the ideal rate, every handler always sleeps. A run reads a
 backlog that it cannot finish, and counts only its second half, when records have piled up behind
 the busy keys. The order of each key is checked.
 """
@@ -26,7 +26,8 @@ from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, invalid
 from ringlog.tools.bench.peers.records import Row, real, total_value_bytes
 from ringlog.tools.bench.workdir import working_directory
 
-SLEEPS_S = [ms / 1000 for ms in range(5, 21)]
+SLEEP_STEPS = 16
+"""The sleeps are so many evenly spaced times, from the shortest to the longest."""
 HANDLERS = 64
 ZIPF_KEYS = 10_000
 IMPORTED_RECORDS = 5_000
@@ -52,15 +53,16 @@ class _Case(NamedTuple):
     """Returns the keys of a backlog that lasts for this many calls."""
     partitions: int = PARTITIONS
 
-    def calls(self, seconds: float) -> int:
+    def calls(self, seconds: float, sleeps_s: list[float]) -> int:
         """Return a quarter more calls than both halves of an ideal run make."""
-        return round(1.25 * 2 * seconds * self.handlers / mean(SLEEPS_S))
+        return round(1.25 * self.handlers * (2 * seconds / mean(sleeps_s) + 1))
 
 
 class _Work:
     """The calls of one run."""
 
-    def __init__(self, handlers: int, seconds: float) -> None:
+    def __init__(self, handlers: int, seconds: float, sleeps_s: list[float]) -> None:
+        self._sleeps_s = sleeps_s
         self.handlers = handlers
         self._seconds = seconds
         self._created_s = time.monotonic()
@@ -69,7 +71,10 @@ class _Work:
     def begin(self, record: Record[Any]) -> float:
         """Note a call, and return how long it must sleep."""
         self._calls.append((time.monotonic(), record.key, record.offset))
-        return _sleep_s(record.offset)
+        return self._sleep_s(record.offset)
+
+    def _sleep_s(self, offset: int) -> float:
+        return self._sleeps_s[offset % len(self._sleeps_s)]
 
     @property
     def is_over(self) -> bool:
@@ -87,13 +92,9 @@ class _Work:
             if last_offsets.get(key, -1) >= offset:
                 raise invalid("the records of a key were handled out of order")
             last_offsets[key] = offset
-            if from_s <= began_s < from_s + self._seconds:
-                slept_s += _sleep_s(offset)
+            ended_s = min(began_s + self._sleep_s(offset), from_s + self._seconds)
+            slept_s += max(0.0, ended_s - max(began_s, from_s))  # its part in the second half
         return slept_s / (self.handlers * self._seconds)
-
-
-def _sleep_s(offset: int) -> float:
-    return SLEEPS_S[offset % len(SLEEPS_S)]
 
 
 def _with_threads(address: str, topic: str, work: _Work, mode: str = "ordered") -> None:
@@ -129,9 +130,17 @@ _COLUMNS = {"threads": "Threads", "asyncio": "asyncio", "shared": "Threads, shar
 
 
 def measure(
-    folder: Path | None, *, logs: Path | None, handlers: int, seconds: float, runs: int
+    folder: Path | None,
+    *,
+    logs: Path | None,
+    handlers: int,
+    seconds: float,
+    runs: int,
+    wait_ms: tuple[int, int] = (5, 20),
 ) -> Grid:
     """Return the share of the ideal rate in each case, with up to `handlers` handlers."""
+    step_ms = (max(wait_ms) - min(wait_ms)) / (SLEEP_STEPS - 1)
+    sleeps_s = [(min(wait_ms) + number * step_ms) / 1000 for number in range(SLEEP_STEPS)]
     few = min(HANDLERS, handlers)
     counts = sorted({few, min(4 * HANDLERS, handlers), handlers})
     cases = [
@@ -141,26 +150,26 @@ def measure(
         *(_Case("distinct keys", count, range) for count in counts),
     ]
     rows = real(_SAMPLE_ROWS, logs)
-    records = sum(2 * case.calls(seconds) + IMPORTED_RECORDS for case in cases)
+    records = sum(2 * case.calls(seconds, sleeps_s) + IMPORTED_RECORDS for case in cases)
     needed_bytes = records * total_value_bytes(rows) // len(rows)
     found = {}
     with working_directory(folder, needed_bytes) as workdir, running_broker(workdir) as address:
         for case in cases:
             name = f"{case.handlers:,} handlers, {case.name}"
-            topic = _fill(address, case, rows, seconds)
+            topic = _fill(address, case, rows, case.calls(seconds, sleeps_s))
             shares = defaultdict(list)
             for _, way in in_turns(name, list(_WAYS), runs, warm_up=False):
-                work = _Work(case.handlers, seconds)
+                work = _Work(case.handlers, seconds, sleeps_s)
                 _WAYS[way](address, topic, work)
                 shares[way].append(work.share_of_ideal())
             found[name] = {way: round(median(shares[way]), 2) for way in _WAYS}
     return Grid("Share of the ideal rate", _COLUMNS, found)
 
 
-def _fill(address: str, case: _Case, rows: list[Row], seconds: float) -> str:
+def _fill(address: str, case: _Case, rows: list[Row], calls: int) -> str:
     topic = f"waiting-{uuid.uuid4().hex}"
     with Admin(address) as admin, BatchProducer(address, raise_on_failure=True) as producer:
         admin.create_topic(topic, partitions=case.partitions)
-        for key, (value, _, headers) in zip(case.keys(case.calls(seconds)), cycle(rows)):
+        for key, (value, _, headers) in zip(case.keys(calls), cycle(rows)):
             producer.send(topic, value, b"%d" % key, headers)
     return topic

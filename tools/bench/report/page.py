@@ -59,12 +59,12 @@ def sections(results: Mapping[str, Result]) -> dict[str, str]:
     for name, found in results.items():
         texts.setdefault(
             "machine",
-            "Measured on {cores} cores ({processor}) and {file_system}, with Python {python}."
-            .format_map(found),
-        )  # fmt: skip
+            "Measured on {cores} cores ({processor}) and {file_system}.".format_map(found),
+        )
         tables = map(_markdown, tables_of(name, found))
         warnings = _warnings(found) + _steal_warnings(found)
-        texts[name] = "\n\n".join([*tables, *warnings, f"Measured by `{found['command']}`."])
+        method = "Measured by `{command}`, with Python {python}.".format_map(found)
+        texts[name] = "\n\n".join([*tables, *warnings, method])
     return texts
 
 

@@ -13,6 +13,7 @@ from ringlog.tools.launch.broker_process import PROGRAM
 from ringlog.tools.launch.signals import child_preexec_fn
 
 _STOP_S = 5
+_BESIDE_KAFKA = {"peers", "steady", "transactions", "retention", "share-groups"}
 
 
 class Step(NamedTuple):
@@ -23,6 +24,11 @@ class Step(NamedTuple):
     """Options that override the sizes, to check that the step works."""
     limit_s: int = 300
     takes_logs: bool = False
+
+    @property
+    def compares_with_kafka(self) -> bool:
+        """Whether the scenario has rows for Kafka, which it skips if Kafka is not installed."""
+        return self.words.split()[0] in _BESIDE_KAFKA
 
 
 _FEW = "--records 200 --runs 1"
@@ -73,7 +79,11 @@ STEPS = {
     ),
     "sends": Step("sends --records 100000", _FEW, takes_logs=True),
     "handlers": Step("handlers --records 100000", _FEW, takes_logs=True),
-    "waiting": Step("waiting", "--handlers 4 --seconds 1", takes_logs=True),
+    "waiting": Step(
+        "waiting --wait-ms 100 2000 --seconds 3",
+        "--handlers 4 --wait-ms 5 20 --seconds 1",
+        takes_logs=True,
+    ),
     "steady": Step(
         "steady --runs 3 --warm-up 5",
         "--rate 500 --seconds 1 --runs 1 --warm-up 0",

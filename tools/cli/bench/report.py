@@ -1,10 +1,12 @@
 """`ringlog bench report`, which runs scenarios and writes the documentation's tables."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import click
 
+from ringlog.tools.bench.peers import brokers
 from ringlog.tools.bench.report import page
 from ringlog.tools.bench.report import run as report_run
 from ringlog.tools.cli.bench import options as shared
@@ -46,7 +48,8 @@ def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> Non
     """Measure all figures of the benchmarks page, and write its tables and chart.
 
     Each result is saved as soon as it is measured. A step that fails or takes too long does not
-    stop the others, and the exit code is then 1.
+    stop the others, and the exit code is then 1. It is also 1 if a table lacks its rows for Kafka,
+    because Kafka is not installed.
     """
     if only == "all":
         only = ",".join(report_run.STEPS)
@@ -57,6 +60,7 @@ def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> Non
             raise click.UsageError(f"{path} has no lines <!-- bench:NAME --> and <!-- /bench -->.")
     out.mkdir(parents=True, exist_ok=True)
     failures = report_run.run(names, out, say, **options)
+    failures = _without_kafka(names) | failures
     results = page.load(out)
     texts = page.sections(results)
     (out / "tables.txt").write_text("".join(f"{text}\n\n" for text in texts.values()), "utf-8")
@@ -71,3 +75,11 @@ def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> Non
             "; ".join(f"{name}: {why}" for name, why in failures.items()),
             hint=f"repeat the command with --only {','.join(failures)}",
         )
+
+
+def _without_kafka(names: Sequence[str]) -> dict[str, str]:
+    """Return the steps that have had to leave Kafka out, each with the reason."""
+    if not brokers.missing([brokers.BROKERS["kafka"]]):
+        return {}
+    why = "Kafka is missing (install it with ringlog bench peers --install)"
+    return {name: why for name in names if report_run.STEPS[name].compares_with_kafka}

@@ -246,16 +246,27 @@ def _handlers(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome
 @scenario(
     "waiting",
     shared.count("--handlers", 1000, "The largest number of handlers.", 1000),
+    click.option(
+        "--wait-ms",
+        type=click.IntRange(1, 60_000),
+        nargs=2,
+        default=(5, 20),
+        show_default=True,
+        help="The shortest and the longest sleep of a call.",
+    ),
     shared.seconds(2, "Duration of each measurement, and of the run-up before it."),
     shared.logs,
     shared.count("--runs", 1, "Runs to take the median of."),
 )
-def _waiting(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
+def _waiting(
+    data_dir: Path | None, logs: Path | None, wait_ms: tuple[int, int], **sizes: int
+) -> Outcome:
     """Measure run with handlers that wait, for skewed keys and many handlers.
 
-    Each call sleeps for 5 to 20 ms. At the ideal rate, no handler is ever without a record.
+    At the ideal rate, no handler is ever without a record. With the default waits, hundreds of
+    handlers are limited by the CPU. `--wait-ms 100 2000` is more like a remote API.
     """
-    return of_grids({"waiting": waiting.measure(data_dir, logs=logs, **sizes)})
+    return of_grids({"waiting": waiting.measure(data_dir, logs=logs, wait_ms=wait_ms, **sizes)})
 
 
 @scenario(
