@@ -15,6 +15,7 @@
     ├── LogDirFailed          a write or flush failed; the broker must stop
     │   └── AccessRefused     a file cannot be opened; nothing was written to it
     ├── MissingKey            a record for a compacted log has no key
+    ├── MissingCodec          the package of a compression codec is not installed
     ├── DiskFull              there is not enough free disk space
     ├── DirectoryInUse        another process has locked the data directory
     ├── WrongDirectory        the directory belongs to another broker, cluster or format
@@ -55,6 +56,10 @@ class BadTimestamp(CorruptBatch):
 
 class MissingKey(StorageError):
     """A batch for a compacted log contains a record without a key."""
+
+
+class MissingCodec(StorageError):
+    """A codec's package is not installed. Unlike CorruptBatch, this says nothing about the data."""
 
 
 class OffsetOutOfRange(StorageError):

@@ -22,7 +22,7 @@ from ringlog.storage.records.codec import (
     encode_body,
     record_size_bound,
 )
-from ringlog.storage.records.compression import CODEC_LZ4, CODEC_NAMES
+from ringlog.storage.records.compression import CODEC_NAMES, FAST_CODEC
 from ringlog.storage.records.encoder import Header
 from ringlog.storage.records.wrapped import WRAPPED_HEADER, wrap
 from ringlog.storage.types import Buffer
@@ -64,7 +64,7 @@ class DeadLetterBatch:
         self._letters = letters
         self._max_bytes = max_bytes
         self._size_bytes = HEADER_SIZE
-        self._codec = CODEC_LZ4
+        self._codec = FAST_CODEC
 
     def add(self, frame: Buffer) -> None:
         """Take the unread records from a fetch response, which must have the first of them.
@@ -133,7 +133,7 @@ class DeadLetterBatch:
             Record(record.offset, record.timestamp, record.key, record.value, headers)
         )
         # A large record is known to fit with its original codec.
-        self._size_bytes, self._codec = size_bytes, codec or CODEC_LZ4
+        self._size_bytes, self._codec = size_bytes, codec or FAST_CODEC
         return True
 
     def _headers(self, record: Record) -> tuple[Header, ...]:

@@ -13,6 +13,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     storage.TooLarge: wire.BatchTooLarge,
     storage.BadTimestamp: wire.InvalidTimestamp,
     storage.MissingKey: wire.InvalidRecord,
+    storage.MissingCodec: wire.InvalidRecord,
     storage.CorruptBatch: wire.CorruptBatch,
     storage.OffsetOutOfRange: wire.OffsetOutOfRange,
     storage.DamagedLog: wire.PartitionDamaged,

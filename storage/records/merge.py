@@ -9,7 +9,7 @@ import struct
 
 from crc32c import crc32c
 
-from ringlog.storage.errors import CorruptBatch
+from ringlog.storage.errors import CorruptBatch, MissingCodec
 from ringlog.storage.records.batch import CODEC_MASK, HEADER_SIZE, MAGIC
 from ringlog.storage.records.codec import decode_records, encode_body, seal_batch
 from ringlog.storage.records.compression import CODEC_NAMES
@@ -70,7 +70,7 @@ def _merge_run(data: bytes, start: int, offset: int) -> tuple[int, bytes]:
         else:
             try:
                 records = decode_records(data, at, max_decompressed_bytes=MERGED_BYTES)
-            except CorruptBatch:
+            except (CorruptBatch, MissingCodec):
                 break
             packed = [pack_record(one.value, one.key, one.headers) for one in records]
             contents += packed

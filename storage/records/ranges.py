@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from ringlog.storage.errors import CorruptBatch
+from ringlog.storage.errors import CorruptBatch, MissingCodec
 from ringlog.storage.records.batch import HEADER_SIZE, MAX_RECORD_COUNT, BatchHeader, read_header
 from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.records.small_batches import SMALL_BYTES, join_run, leading_run
@@ -60,7 +60,7 @@ def oldest_in(header: BatchHeader, batch: Buffer, from_offset: int) -> int:
         return NEVER_MS
     try:
         return time_bounds(memoryview(batch), header, from_offset)[0]
-    except CorruptBatch:
+    except (CorruptBatch, MissingCodec):
         return NO_TIMESTAMP  # it may hold any time, so a reader must get to it and see the error
 
 
