@@ -9,6 +9,10 @@
 #   SCRATCH  a directory for caches and logs, owned by the current user
 # The user may set RINGLOG_PYTHON to choose the interpreter, and RINGLOG_VENV the environment.
 
+# These scripts also run on macOS, which has bash 3.2, BSD's options and nothing of util-linux.
+# Before 4.4, bash takes an empty array for an unset variable.
+[ $((BASH_VERSINFO[0] * 100 + BASH_VERSINFO[1])) -ge 404 ] || set +u
+
 MINIMUM_PYTHON="3.11"
 NETWORK_ATTEMPTS=3
 UV_VERSION="0.14.0"

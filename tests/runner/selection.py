@@ -1,9 +1,22 @@
 """The pytest options with which `tools/test` runs a part of the tests."""
 
+import sys
 import zlib
 from pathlib import Path
 
+import pytest
+
 from tests.fixtures.tiers import first_tier, is_listed
+
+LINUX_ONLY = (
+    "tests/cluster/test_benchmarks.py",
+    "tests/cluster/test_networks.py",
+    "tests/cluster/test_soak.py",
+    "tests/complaints/test_moved_brokers.py",
+    "tests/deploy/",
+    "tests/unit/storage/fs/test_local.py",
+)
+"""What the first tier skips on macOS, for want of /proc, `fdatasync` or 127.0.0.2."""
 
 
 def pytest_addoption(parser):
@@ -20,6 +33,10 @@ def pytest_collection_modifyitems(config, items):
         config.hook.pytest_deselected(items=list(unwanted))
         items[:] = [item for item in items if item not in unwanted]
 
+    if sys.platform != "linux":
+        for item in items:
+            if item.nodeid.startswith(LINUX_ONLY):
+                item.add_marker(pytest.mark.skip(reason="needs Linux"))
     first = first_tier()
     if config.getoption("--without-first-tier"):
         leave_out(lambda test: is_listed(test, first))
