@@ -71,8 +71,9 @@ jobs:
   wheels:
     runs-on: ${{ matrix.runner }}
     strategy:
+      fail-fast: false
       matrix:
-        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+        runner: [ubuntu-24.04, ubuntu-24.04-arm, windows-latest, macos-latest] # Linux: glibc and musl
     steps:
       - uses: actions/checkout@v5
       - run: pipx run cibuildwheel==4.3.5
@@ -80,3 +81,61 @@ jobs:
         with:
           name: wheels-${{ matrix.runner }}
           path: wheelhouse/*.whl
+
+  clients: # the clients' unit tests, against the wheel
+    needs: wheels
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [windows-latest, macos-latest]
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - uses: actions/download-artifact@v5
+        with:
+          name: wheels-${{ matrix.runner }}
+          path: wheelhouse
+      - run: grep -E '^ +(duckdb|gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
+      - run: pip install wheelhouse/*-abi3-*.whl -r tests.txt
+      - run: rm -r ringlog # or Python would import the sources
+      - run: python -m tests.platforms.client_tests -q
+
+  macos: # the README's two commands, with Apple's bash 3.2
+    runs-on: macos-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.12"
+      - run: /bin/bash tools/quickstart
+      - run: /bin/bash tools/test
+
+  alpine: # the recipe of docs/install.md, and then the clients' unit tests
+    needs: wheels
+    runs-on: ubuntu-24.04
+    container: python:3.12-alpine
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v5
+        with:
+          name: wheels-ubuntu-24.04
+          path: wheelhouse
+      - run: rm -r ringlog # or Python would import the sources
+      - run: pip install --no-deps wheelhouse/*-abi3-musllinux*.whl
+      - run: pip install click cramjam crc32c kazoo msgspec prometheus-client pyzmq rich 'backports.zstd; python_version < "3.14"'
+      - run: python -c 'import ringlog.speedups._c, ringlog.broker.server' && ringlog --version
+      - run: grep -E '^ +(gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
+      - run: apk add gcc musl-dev && pip install lz4 -r tests.txt
+      # DuckDB has no wheels for musl.
+      - run: python -m tests.platforms.client_tests -q --ignore tests/unit/client/tables/test_libraries.py

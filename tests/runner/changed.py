@@ -32,6 +32,7 @@ FEATURES = {
     "tests/jobs/": r"^tools/cli/records/(?!consume|export|output)",
     "tests/kit/": r"^examples/|^ringlog/(testing|envelope|idempotency)|^tools/cli/worker/",
     "tests/native_transactions/": r"transaction",
+    "tests/platforms/": r"cross_platform|readers|compression|signals|^tools/(test|quick|env)",
     "tests/replay/": r"replay|export|/tables/|/delta/",
     "tests/simulation/": r"^replication/|^tools/simulator/",
     "tests/tiering/": r"^(copying|registry|broker)/.*(histor|tier|catalogue|expiry|backup/)",

@@ -52,13 +52,13 @@ async def test_hanging_connection_attempt_ends_on_timeout_or_cancellation(
 ) -> None:
     server, fillers, address = full_server()
     made: list[socket.socket] = []
-    real = socket.socket
 
-    def noted(*args: int) -> socket.socket:
-        made.append(real(*args))
-        return made[-1]
+    class Noted(socket.socket):
+        def connect(self, address) -> None:
+            made.append(self)
+            super().connect(address)
 
-    monkeypatch.setattr(socket, "socket", noted)
+    monkeypatch.setattr(socket, "socket", Noted)
     found = await dial(address, 0.05)
     assert found.reason == "no connection within 0.05 s"
     attempt = asyncio.create_task(dial(address, 60))
