@@ -35,8 +35,11 @@ MAX_CLIENTS = 32
 """Clients per lane. Each has up to about five requests pending, and the default limit is 256."""
 FEW_CLIENTS, FEW_LANES = 4, 16
 """The first lanes get few clients each, which suits even the lowest `max_session_requests`."""
-LONG_POLL_MS = 5_000
-"""How long the broker may still hold the requests of a client that has closed."""
+LONG_POLL_MS = 20_000
+"""How long the broker may still hold the requests of a client that has closed.
+
+The longest are a held fetch (`HOLD_MS`) and an acquire (`ACQUIRE_WAIT_MS`).
+"""
 PING_MS = 1_000
 
 _NEVER_MS = sys.maxsize

@@ -135,6 +135,38 @@ def test_following_the_log_when_one_side_has_no_standing_fetch(old_side, release
         broker.stop()
 
 
+WAIT = """from ringlog.client import Admin, BatchProducer, Consumer
+address = sys.argv[1]
+with Admin(address) as admin:
+    admin.create_topic("t", partitions=2)
+settings = {"bootstrap_servers": address, "auto_offset_reset": "earliest"}
+with (
+    BatchProducer(address) as out,
+    Consumer("t", **settings) as alone,
+    Consumer("t", group_id="pool", group_mode="shared", **settings) as worker,
+):
+    for value in (b"first", b"after a wait"):
+        assert not alone.poll(0.1) and not worker.poll(4)
+        assert alone.health().state == worker.health().state == "ok"
+        out.send("t", value).result()
+        assert [one.value for one in alone.poll(10)] == [value]
+        (record,) = worker.poll(10)
+        assert worker.ack(record)
+"""
+
+
+@pytest.mark.parametrize("old_side", ["client", "broker"])
+@pytest.mark.parametrize("release", ["0.2.0", "0.6.0", "0.8.0"], indirect=True)
+def test_waiting_when_one_side_has_no_held_fetches(old_side, release, tmp_path):
+    client_root, broker_root = (release, ROOT) if old_side == "client" else (ROOT, release)
+    broker = BrokerProcess(tmp_path, program=python(broker_root, RUN_CLI))
+    broker.start()
+    try:
+        subprocess.run([*python(client_root, WAIT), broker.address], check=True)
+    finally:
+        broker.stop()
+
+
 POOL = """from ringlog.client import Admin, BatchProducer, Consumer
 address = sys.argv[1]
 with Admin(address) as admin, BatchProducer(address, compression="lz4") as out:

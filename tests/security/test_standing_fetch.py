@@ -79,3 +79,25 @@ def test_interim_responses_are_charged_and_stop_while_the_user_is_in_debt(
     assert body.is_interim
     assert not response_to(b"over the rate", broker, reader)[0].is_interim
     assert charged[0] == len(frames[0])
+
+
+def test_the_removal_of_a_right_ends_a_held_fetch(broker, admin, reader):
+    rows = [m.FetchPartition("t", b"", 0, 0, 1 << 20)]
+    reader.send(m.ApiKey.FETCH, m.FetchRequest(10, 1, 1 << 20, rows, hold_ms=30_000))
+
+    def receive():
+        assert not reader.is_silent(20_000)
+        return msgspec.msgpack.decode(reader.receive()[0].body, type=m.FetchResponse)
+
+    assert receive().is_interim
+    admin.remove_acls(admin.list_acls("reader"))
+    final = next(body for body in (receive() for _ in range(10)) if not body.is_interim)
+    assert [one.error.code for one in final.results] == [ErrorCode.NOT_AUTHORIZED]
+
+
+def test_a_reader_may_end_its_holds(broker, reader):
+    rows = [m.FetchPartition("t", b"", 0, 0, 1 << 20)]
+    reader.send(m.ApiKey.FETCH, m.FetchRequest(10, 1, 1 << 20, rows, hold_ms=30_000))
+    assert not reader.is_silent(20_000)
+    reader.send(m.ApiKey.FETCH, m.FetchRequest(0, 1, 1, [], hold_ms=m.END_HOLDS))
+    until(lambda: not len(broker.core.partitions.readers), timeout_s=10)

@@ -52,9 +52,11 @@ def fault_free_options(partitions: int) -> Options:
 class FaultFreeWorld(ClusterWorld):
     """A cluster of three brokers and one topic, to which tests add group members."""
 
-    def __init__(self, partitions: int, *, session_timeout_ms: int | None = None) -> None:
+    def __init__(
+        self, partitions: int, *, session_timeout_ms: int | None = None, mode: str | None = None
+    ) -> None:
         super().__init__(1, options=fault_free_options(partitions))
-        settings = GroupSettings(session_timeout_ms=session_timeout_ms, dead_letter_topic="")
+        settings = GroupSettings(mode, session_timeout_ms=session_timeout_ms, dead_letter_topic="")
         self._config = ConsumerConfig(
             group=GroupConfig(GROUP_ID, settings), auto_offset_reset="earliest"
         )

@@ -60,10 +60,10 @@ reconnects and resends all outstanding requests. It does the same when a respons
 
 ## Standing fetches
 
-A request gets one response, except for a fetch in a session that sets `max_interim`. While that
-fetch waits, the broker may send new records in responses with `is_interim` and the request's
-correlation id. The final response still comes within `max_wait_ms`. Brokers before 0.7.0 ignore
-`max_interim`.
+A request gets one response, except for a fetch that sets `max_interim` or `hold_ms`. While a fetch
+in a session with `max_interim` waits, the broker may send new records in responses with
+`is_interim` and the request's correlation id. The final response still comes within `max_wait_ms`,
+unless the fetch is [held](#held-fetches). Brokers before 0.7.0 ignore `max_interim`.
 
 - An interim response has less than 16 KiB of records, and reaches each partition's high watermark.
   The broker checks it against the current ACLs, quota and leadership. An error, a larger read or a
@@ -75,6 +75,25 @@ correlation id. The final response still comes within `max_wait_ms`. Brokers bef
 - If that offset is not where the client's records end, a response was lost. The client must drop
   the result and add the partition again.
 - A client that adds a partition again must ignore its results in responses to earlier requests.
+
+## Held fetches
+
+If a fetch has nothing to report when `max_wait_ms` ends, the broker may hold it until it is
+`hold_ms` old, or as old as the broker's `fetch_max_wait_ms`. Brokers before 0.9.0 ignore `hold_ms`.
+
+- The broker sends a *pulse* when the hold begins, and then at least one each second. A pulse is an
+  interim response without `results`, and does not count towards `max_interim`. It comes from the
+  event loop, so unlike ZeroMQ's pongs it stops if the broker hangs.
+- New records are sent at once. Other news gives the final response instead of the next pulse:
+  a leader's step-down, a follower that has fallen behind, new offsets, or a change of the ACLs.
+- A fetch is not held if it waits for more than one byte, or allows a follower outside a session.
+- A pulse's `partitions` give the offsets that the interim responses have reached. If the client's
+  records end elsewhere, a response was lost, and it must add the partition again.
+- A fetch with `hold_ms` -1 reads nothing. It ends all held fetches of its connection.
+
+ringlog's consumer asks for 20 s, or two thirds of `request_timeout_ms` if that is less. It asks for
+no hold if its `fetch_max_wait_ms` is below 500. With the default of 500, it looks for another
+leader 2 s after the last pulse.
 """
 
 _APIS = """## APIs

@@ -89,6 +89,8 @@ class ClientNetwork:
         """The brokers by listen address."""
         self.responses: Counter[str] = Counter()
         """The responses that clients have read, by kind."""
+        self.lost_pulse_share = 0.0
+        """The share of pulses that clients miss, as if the broker had skipped them."""
         self._connections: dict[bytes, tuple[Connection, Callable[[str], None]]] = {}
         self._count = 0
 
@@ -130,6 +132,12 @@ class ClientNetwork:
         if found[0].to_client.in_flight >= MAX_UNREAD_REPLIES:
             raise PeerBlocked
         found[0].to_client.send(frames)
+
+    def loses_pulse(self) -> bool:
+        """Decide whether a client misses the pulse that has arrived, and count it."""
+        is_lost = self.lost_pulse_share > 0 and self.rng.random() < self.lost_pulse_share
+        self.responses["lost pulse" if is_lost else "pulse"] += 1
+        return is_lost
 
     def close(self, connection: Connection) -> None:
         """Close a connection from the client side."""

@@ -4,12 +4,14 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
+from ringlog.client.network.connection import read_response
 from ringlog.client.network.engine import Agent, Engine
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.probe import ProbeState
 from ringlog.client.network.requests import Request
 from ringlog.client.network.traffic import TransferState
 from ringlog.client.network.zmq_transport import Transport
+from ringlog.client.protocol.messages import FetchResponse
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.clock import Clock
@@ -45,6 +47,12 @@ class _Transport:
 
     def close(self, _linger_ms: int) -> None:
         self._net.close(self._connection)
+
+
+def _is_pulse(frames: Frames) -> bool:
+    # With no request in flight, only an interim response or a handshake is decoded.
+    reply = read_response(frames, {}) if len(frames) == 1 else None
+    return reply is not None and isinstance(reply.body, FetchResponse)
 
 
 class ClientProcess(Process, Engine):
@@ -156,7 +164,7 @@ class ClientProcess(Process, Engine):
                 self.network.on_closed(address, reason, self.clock.monotonic_ms())
 
         def read(frames: Frames) -> None:
-            if is_current():
+            if is_current() and not (_is_pulse(frames) and self._net.loses_pulse()):
                 received = self._on_message(address, frames, self.clock.monotonic_ms())
                 self._net.responses[f"{received.name.lower()} response"] += 1
 

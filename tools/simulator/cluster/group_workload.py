@@ -24,6 +24,7 @@ from ringlog.tools.simulator.cluster.group_member import (
 )
 from ringlog.tools.simulator.cluster.group_options import GroupPlan
 from ringlog.tools.simulator.cluster.introspection import is_connecting, is_reconciling
+from ringlog.tools.simulator.cluster.options import HELD_GROUP_SEEDS
 
 if TYPE_CHECKING:
     from ringlog.tools.simulator.cluster.world import ClusterWorld
@@ -60,7 +61,7 @@ class GroupWorkload:
         self._config = ConsumerConfig(
             group=GroupConfig(GROUP_ID, settings),
             auto_offset_reset="earliest",
-            fetch_max_wait_ms=100,
+            fetch_max_wait_ms=500 if world.seed in HELD_GROUP_SEEDS else 100,
             fetch_max_bytes=64 << 10,
             max_partition_fetch_bytes=plan.fetch_bytes,
             buffer_memory=256 << 10,

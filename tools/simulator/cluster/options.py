@@ -44,6 +44,13 @@ NO_JOURNAL_SEEDS: Final = range(4, 2**63, 5)
 RACK_SEEDS: Final = range(10_000, 2**63, 7)
 """The seeds in which each broker has a rack, and readers and group members name one of those."""
 
+LOST_PULSE_SEEDS: Final = range(20_000, 2**63, 3)
+"""The seeds in which clients miss some pulses of their held fetches, until the faults end."""
+LOST_PULSE_SHARE: Final = 0.4
+
+HELD_GROUP_SEEDS: Final = range(20_000, 2**63, 2)
+"""The seeds in which group members' fetches wait long enough to be held, as readers' always do."""
+
 OUTAGES: Final = ("link", "one-way-link", "one-way-broker", "all-links", "hung-disks")
 OUTAGE_SEEDS: Final = range(10, 2**63, 11)
 """The seeds that also hold one of the `OUTAGES` for a long time, if they have several brokers."""

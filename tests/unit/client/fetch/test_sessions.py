@@ -1,6 +1,7 @@
 """The fetcher's use of fetch sessions, against scripted responses."""
 
 import pytest
+from msgspec.structs import replace
 
 from ringlog.client.errors import InvalidRequest, NoBrokerReachable
 from ringlog.client.fetch.fetcher import SESSION_RETRY_MS
@@ -148,3 +149,62 @@ def test_a_push_from_before_a_partition_was_added_again_is_ignored(parked):
     assert world.offsets() == []
     answer(world, again, *again.body.partitions)
     assert world.offsets() == [0]
+
+
+def pulse(world, request, *pushed):
+    body = m.FetchResponse([], request.body.session_id, pushed, is_interim=True)
+    return world.fetcher.on_pulse(request, Response(body), world.now_ms)
+
+
+def test_a_held_fetch_is_overdue_two_seconds_after_its_last_pulse(parked):
+    world, opening = parked
+    assert opening.body.hold_ms > 0
+    for _ in range(10):
+        assert step(world, 1_000) == []
+        assert pulse(world, opening)
+    step(world, 1_999)
+    assert not world.fetcher.stale_topics
+    step(world, 1)
+    assert world.fetcher.stale_topics == {"t"}
+    assert not pulse(world, opening), "only a response ends an overdue session"
+
+
+def test_a_pulse_reveals_a_lost_interim_response(parked):
+    world, opening = parked
+    world.leader.append(0, 1)
+    assert not pulse(world, opening, replace(opening.body.partitions[0], offset=1))
+    (again,) = step(world)
+    answer(world, again, *again.body.partitions)
+    assert world.offsets() == [0]
+
+
+def test_a_hold_is_ended_when_its_partitions_are_revoked(parked):
+    world, opening = parked
+    world.fetcher.assign([], m.EARLIEST)
+    assert not pulse(world, opening)
+
+
+def test_a_hold_is_ended_when_it_leaves_no_space_for_another_partition():
+    world = FetchWorld(5, limits=LIMITS._replace(buffer_bytes=2_000))
+    world.fetcher.uses_sessions = False
+    fetches = []
+    for count in range(1, 6):  # each fetch keeps the share that its partition had at the time
+        assert all(pulse(world, one) for one in fetches)
+        world.assign(*range(count))
+        for _ in ("lookup", "first fetch"):
+            for request in step(world):
+                world.reply(request)
+        fetches += step(world)
+    assert [one.body.hold_ms > 0 for one in fetches] == [True] * 4
+    assert not pulse(world, fetches[0])
+    answer(world, fetches[0])
+    assert 4 in [number for request in step(world) for number in listed(request)]
+
+
+@pytest.mark.parametrize("limit", [{"max_wait_ms": 499}, {"min_bytes": 2}])
+def test_a_short_wait_or_a_minimum_size_prevents_holds(limit):
+    world = FetchWorld(1, limits=LIMITS._replace(**limit))
+    world.fetcher.uses_sessions = False
+    world.assign(0)
+    world.exchange(2)
+    assert world.only_request().body.hold_ms == 0
