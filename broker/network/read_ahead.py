@@ -19,7 +19,8 @@ Sampling cannot see a message that never ends. In such a message, a frame that t
 wire occupies 64 bytes of memory (ZMTP 3.1; msg.hpp in libzmq 4.3.5).
 """
 
-from collections import deque
+import time
+from collections import OrderedDict
 from collections.abc import Callable
 
 from ringlog.client.network.traffic import PING_BYTES_PER_S
@@ -31,6 +32,13 @@ FRAME_BYTES = 256
 """Minimum size charged for a frame: ZeroMQ's 64 bytes, plus an allowance for reading it."""
 
 SAMPLE_FRAMES = 100
+
+FEW_CONNECTIONS = 8
+"""Checking this many connections costs no more than deciding whether to check them."""
+
+QUIET_CPU_NS = 10_000_000
+QUIET_BYTES = 1 << 20
+QUIET_MS = 2_000
 
 
 class _Account:
@@ -69,8 +77,8 @@ class ReadAhead:
         self._waiting_bytes = 0
         """The sum of the open connections' backlogs, as of the last check of each."""
         self._taken_at_check_bytes = 0
-        self._accounts: dict[int, _Account] = {}
-        self._check_order: deque[int] = deque()
+        self._accounts: OrderedDict[int, _Account] = OrderedDict()
+        """By descriptor, in the order in which they will be checked."""
         self._early_bytes: dict[int, int] = {}
         """Bytes read from descriptors that are not yet, or no longer, known to be open."""
         self._flagged_peers: set[bytes] = set()
@@ -87,9 +95,7 @@ class ReadAhead:
 
     def opened(self, descriptor: int, now_ms: int) -> None:
         """Start tracking an accepted connection."""
-        if descriptor not in self._accounts:
-            self._check_order.append(descriptor)
-        else:
+        if descriptor in self._accounts:
             self._waiting_bytes -= self._accounts[descriptor].waiting_bytes
         self._accounts[descriptor] = _Account(now_ms, self._early_bytes.pop(descriptor, 0))
 
@@ -98,7 +104,6 @@ class ReadAhead:
         account = self._accounts.pop(descriptor, None)
         if account is None:
             return
-        self._check_order.remove(descriptor)
         self._waiting_bytes -= account.waiting_bytes
         self.orphaned_bytes += account.waiting_bytes
         if account.flagged:
@@ -129,10 +134,9 @@ class ReadAhead:
     def check(self, received_bytes: Callable[[int], int], now_ms: int) -> list[tuple[int, int]]:
         """Check the next connections, and return (descriptor, backlog) for those over the limit."""
         over_limit: list[tuple[int, int]] = []
-        for _ in range(min(CONNECTIONS_PER_CHECK, len(self._check_order))):
-            descriptor = self._check_order[0]
-            self._check_order.rotate(-1)
-            account = self._accounts[descriptor]
+        for _ in range(min(CONNECTIONS_PER_CHECK, len(self._accounts))):
+            descriptor, account = next(iter(self._accounts.items()))
+            self._accounts.move_to_end(descriptor)
             if account.flagged:
                 continue
             self._waiting_bytes -= account.waiting_bytes
@@ -155,6 +159,41 @@ class ReadAhead:
         if not account.suspect or not was_suspect:
             return False
         account.waiting_bytes = frames * FRAME_BYTES
+        return True
+
+
+def _other_threads_cpu_ns() -> int:
+    return time.process_time_ns() - time.thread_time_ns()
+
+
+class CheckPacer:
+    """Skips checks while too little can have been read ahead. Reactor thread only.
+
+    ZeroMQ's threads need CPU time for every byte that they read. A check is skipped only while all
+    threads but the reactor's have used less than `QUIET_CPU_NS` since the last one. That is a fifth
+    of what ZeroMQ can use between two regular checks, so a flood gains at most that much.
+
+    A check is also due once the reactor has read `QUIET_BYTES`, which makes the estimates stale,
+    and after `QUIET_MS`, in case the system accounts for CPU time late.
+    """
+
+    def __init__(
+        self, read_ahead: ReadAhead, cpu_ns: Callable[[], int] = _other_threads_cpu_ns
+    ) -> None:
+        self._read_ahead = read_ahead
+        self._cpu_ns = cpu_ns
+        self._due_cpu_ns = self._due_bytes = self._due_ms = 0
+
+    def is_due(self, now_ms: int) -> bool:
+        """Return True if the caller must check now."""
+        if len(self._read_ahead) <= FEW_CONNECTIONS:
+            return True
+        cpu_ns, taken_bytes = self._cpu_ns(), self._read_ahead.taken_bytes
+        if cpu_ns < self._due_cpu_ns and taken_bytes < self._due_bytes and now_ms < self._due_ms:
+            return False
+        self._due_cpu_ns = cpu_ns + QUIET_CPU_NS
+        self._due_bytes = taken_bytes + QUIET_BYTES
+        self._due_ms = now_ms + QUIET_MS
         return True
 
 

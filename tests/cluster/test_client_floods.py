@@ -9,6 +9,8 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.producer.config import MAX_IN_FLIGHT
 from tests.fixtures.processes import CliBroker
@@ -101,6 +103,24 @@ def test_flood_of_small_messages_is_disconnected_and_others_are_served(
                 send_one(broker)
                 thread.join(0.05)
         until(lambda: closed_for_flooding(broker) == 2)
+
+
+@pytest.mark.parametrize("is_endless", [True, False])
+def test_flood_beside_idle_connections_is_disconnected(tmp_path, is_endless):
+    # The reactor sees nothing of an endless message, so only ZeroMQ's CPU time reveals it.
+    text = zmtp(bytes(MIB), more=True) if is_endless else SMALL * 20_000
+    settings = {
+        "RINGLOG_MAX_SESSION_BYTES": str(12 * MIB),
+        "RINGLOG_HEARTBEAT_INTERVAL_MS": "60000",
+    }
+    with serving(tmp_path, **settings) as broker, contextlib.ExitStack() as idle:
+        for _ in range(300):  # more than one check examines
+            idle.enter_context(zmtp_connection(broker.address))
+        flood(broker, text, 1)
+        until(lambda: closed_for_flooding(broker) == 1)
+        peak = re.search(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{broker.pid}/status").read_text())
+        assert int(peak[1]) << 10 < 1 << 30
+        send_one(broker)
 
 
 def test_producer_with_full_buffer_in_flight_survives_broker_pause(tmp_path: Path) -> None:

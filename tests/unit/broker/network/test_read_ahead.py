@@ -5,7 +5,11 @@ import pytest
 from ringlog.broker.network.read_ahead import (
     CONNECTIONS_PER_CHECK,
     FRAME_BYTES,
+    QUIET_BYTES,
+    QUIET_CPU_NS,
+    QUIET_MS,
     SAMPLE_FRAMES,
+    CheckPacer,
     ReadAhead,
 )
 from ringlog.client.network.traffic import wire_bytes
@@ -146,3 +150,18 @@ def test_the_backlogs_of_open_connections_are_added_up():
     world.look()
     world.read_ahead.closed(2)
     assert world.read_ahead.unread_bytes == 300
+
+
+@pytest.mark.parametrize("cause", ["cpu", "bytes", "time"])
+def test_checks_of_idle_connections_are_skipped_until_something_may_have_arrived(cause):
+    world, cpu_ns = World(*range(20)), 0
+    pacer = CheckPacer(world.read_ahead, lambda: cpu_ns)
+    assert pacer.is_due(0)
+    cpu_ns = QUIET_CPU_NS - 1
+    world.took(1, QUIET_BYTES // 2)
+    assert not pacer.is_due(QUIET_MS - 1)
+    cpu_ns += cause == "cpu"
+    if cause == "bytes":
+        world.took(1, QUIET_BYTES // 2)
+    now_ms = QUIET_MS - (cause != "time")
+    assert [pacer.is_due(now_ms), pacer.is_due(now_ms)] == [True, False]
