@@ -33,7 +33,7 @@ from ringlog._outbox.table import (
 )
 from ringlog.client import Admin, BatchProducer, Consumer, errors
 from ringlog.client.errors import InvalidArgument, RinglogError
-from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.network.engine import monotonic_ms, wall_ms
 from ringlog.client.producer.delivery import Delivery
 from ringlog.storage.shell import shell_command
 
@@ -315,11 +315,13 @@ class Relay:
         """Run one transaction. Fill in each topic's first refusal, and the rows that were sent."""
         assert self._identity is not None
         with self._producer.transaction() as tx:
+            now_ms = wall_ms()
             for row in rows:
                 if row.topic in refusals:
                     continue
                 try:
-                    delivery = tx.send(row.topic, row.value, row.key, row.record_headers())
+                    headers = row.record_headers(now_ms)
+                    delivery = tx.send(row.topic, row.value, row.key, headers, timestamp_ms=now_ms)
                 except RinglogError as error:
                     if not _is_refusal(error):
                         raise

@@ -46,4 +46,5 @@ def test_stored_rows_position_and_ids_keep_their_meaning(tmp_path):
         "trace": b"\xff",
         "empty": None,
         "ringlog.outbox_id": b"ffeeddccbbaa49888776655443322110",
+        "ringlog.outbox_sent": b"orders:%d" % record.timestamp,
     }

@@ -6,7 +6,15 @@ from contextlib import closing, suppress
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, InvalidArgument, NotAuthorized, RinglogError
+from ringlog._outbox import position
+from ringlog.client import (
+    Admin,
+    BatchProducer,
+    InvalidArgument,
+    NotAuthorized,
+    ProducerFenced,
+    RinglogError,
+)
 from ringlog.testing import LocalBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair
@@ -158,6 +166,28 @@ def test_position_is_found_behind_aborted_batches(small_shop, local, tmp_path):
     assert (values(local), small_shop.waiting()) == (["1"], [])
     with Admin(local.address) as admin:
         assert admin.describe_topic(name).config["cleanup.policy"] == "compact"
+
+
+def test_position_cannot_change_after_it_is_read(small_shop, local, monkeypatch):
+    """An older relay tries to commit one more row after each reading."""
+    name, read_position = "ringlog-outbox.shop", position.read_position
+    small_shop.drain(local.address)
+    small_shop.send("orders", 1, 2, 3)
+    (identity,) = small_shop.sql("SELECT uuid FROM ringlog_outbox_identity")
+    rows = enumerate(small_shop.sql("SELECT uuid FROM ringlog_outbox ORDER BY id"), 1)
+
+    def read_and_be_overtaken(*arguments):
+        found = read_position(*arguments)
+        row_id, uuid = next(rows)
+        with suppress(ProducerFenced), older.transaction() as tx:
+            tx.send("orders", row_id)
+            tx.send(name, {"outbox": identity, "ids": [row_id], "uuids": [uuid]}, "position")
+        return found
+
+    monkeypatch.setattr(position, "read_position", read_and_be_overtaken)
+    with BatchProducer(local.address, transactional_id=name, value_serializer="json") as older:
+        small_shop.drain(local.address)
+    assert values(local) == ["1", "2", "3"]
 
 
 def test_relay_continues_at_the_standby_site(small_shop, tmp_path):

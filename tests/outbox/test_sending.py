@@ -16,7 +16,7 @@ from ringlog._outbox.rows import MAX_ROW_BYTES
 from ringlog.client import InvalidArgument, RecordTooLarge, SerializationFailed
 from ringlog.sqlalchemy import AsyncOutbox, Outbox
 from tests.fixtures.waiting import until
-from tests.outbox.shop import Account, Base, outbox
+from tests.outbox.shop import Account, Base, outbox, relay_process
 
 pytestmark = pytest.mark.cluster
 
@@ -39,7 +39,7 @@ def test_committed_rows_arrive_once_and_others_never(shop, local):
     first, tombstone, raw = local.records("orders")
     assert (first.key, first.value) == (b"anna", b'{"total":"1.50","day":"2027-01-02"}')
     assert list(first.headers[:2]) == headers[:2]
-    assert [name for name, _ in first.headers[2:]] == ["ringlog.outbox_id"]
+    assert [name for name, _ in first.headers[2:]] == ["ringlog.outbox_id", "ringlog.outbox_sent"]
     assert uuid.UUID(first.headers[2][1].decode()).version == 4
     assert (tombstone.key, tombstone.value, raw.key, raw.value) == (b"", None, None, b"\0raw")
     assert shop.waiting() == []
@@ -107,6 +107,18 @@ def test_row_that_commits_after_a_later_one_is_not_skipped(shop, local):
         shop.drain(local.address)
     shop.drain(local.address)
     assert values(local) == [b'"quick"', b'"slow"']
+
+
+@pytest.mark.parametrize(
+    "database_url", ["postgresql", pytest.param("mariadb", marks=pytest.mark.peers)], indirect=True
+)
+def test_open_transaction_does_not_hold_up_the_relay(shop, local, tmp_path):
+    with shop.engine.begin() as slow, relay_process(tmp_path / "log", shop, local.address) as relay:
+        outbox.send(slow, "orders", "uncommitted")
+        for count in (1, 5, 50, 1_500):
+            shop.send("orders", *range(count))
+            until(lambda: not shop.waiting(), lambda: relay.log)
+        assert len(values(local)) == 1_556
 
 
 @pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)

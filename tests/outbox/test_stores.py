@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 
-from ringlog.client import Consumer, InvalidArgument, Record, RinglogError
+from ringlog.client import BatchProducer, Consumer, InvalidArgument, Record, RinglogError
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, Outbox, SQLAlchemyStore
 from tests.outbox.shop import Account, Base, outbox
@@ -136,6 +136,22 @@ def test_row_that_a_restored_database_sends_again_is_skipped(small_shop, local):
     book = idempotent(small_shop.store, name="book")(lambda record: seen.append(record.value))
     assert list(map(book, local.records("orders"))) == [True] * 4
     assert seen == [b"1", b"2", b"3"]
+
+
+@pytest.mark.parametrize(("topic", "later_ms"), [("items", 0), ("orders", 1)])
+def test_records_with_the_headers_of_one_row_are_not_duplicates(small_shop, local, topic, later_ms):
+    local.create_topic("items")
+    small_shop.send("orders", "order")
+    small_shop.drain(local.address)
+    (order,) = local.records("orders")
+    with BatchProducer(local.address) as producer:
+        for item in ("pen", "ink"):
+            timestamp_ms = order.timestamp + later_ms
+            producer.send(topic, item, headers=order.headers, timestamp_ms=timestamp_ms)
+    seen = []
+    pack = idempotent(small_shop.store, name="pack")(lambda record: seen.append(record.value))
+    assert all(map(pack, local.records(topic)))
+    assert seen[-2:] == [b"pen", b"ink"]
 
 
 @pytest.mark.parametrize("database_url", ["sqlite", "postgresql"], indirect=True)

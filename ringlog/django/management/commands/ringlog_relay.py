@@ -27,6 +27,7 @@ class _DjangoDatabase:
                 f"DATABASES has no alias {alias!r}", hint=f"use one of {list(db.connections)}"
             )
         self._connection = connection = db.connections[alias]
+        self.is_mysql: bool = connection.vendor == "mysql"
         # As with `atomic(durable=True)`, the transaction of a TestCase does not count.
         if not all(getattr(one, "_from_testcase", False) for one in connection.atomic_blocks):
             raise InvalidArgument(
