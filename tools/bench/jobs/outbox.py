@@ -119,12 +119,20 @@ class _Case:
             finally:
                 relay.kill()
 
-    def _rate(self, drain: Callable[[], None]) -> float:
+    def _fill(self) -> None:
+        """Commit the backlog. The database copies the first rows, which is quicker than sending."""
+        filled = min(SMALL_BACKLOG, self._count)
+        rows = [new_row(self._topic, _VALUE, str(n), None, "json") for n in range(filled)]
+        names = list(rows[0])
+        oldest = sa.select(*(self._table.c[name] for name in names)).order_by(self._table.c.id)
         with self._engine.begin() as connection:
-            for start in range(0, self._count, SMALL_BACKLOG):
-                numbers = range(start, min(start + SMALL_BACKLOG, self._count))
-                rows = [new_row(self._topic, _VALUE, str(n), None, "json") for n in numbers]
-                connection.execute(self._table.insert(), rows)
+            connection.execute(self._table.insert(), rows)
+            while more := min(filled, self._count - filled):
+                connection.execute(self._table.insert().from_select(names, oldest.limit(more)))
+                filled += more
+
+    def _rate(self, drain: Callable[[], None]) -> float:
+        self._fill()
         began_s = time.perf_counter()
         drain()
         return self._count / (time.perf_counter() - began_s)
