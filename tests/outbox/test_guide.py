@@ -50,13 +50,13 @@ def test_django(python, local):
     local.create_topic("users")
     python("-m", "django", "migrate")
     python("-m", "django", "shell", "-c", SIGN_UP)
-    python("-m", "django", *printed(r"\$ python manage.py (.*)"), "--until-end")
+    python("-m", "django", *printed(r"\$ python manage.py (.*)"))
     assert [(one.key, one.value) for one in local.records("users")] == [(b"1", b'{"name":"anna"}')]
 
 
 def test_sqlalchemy(python, local):
     local.create_topic("invoices")
-    relay = ["-m", *printed(r"\$ (ringlog outbox .*)"), "--until-end"]
+    relay = ["-m", *printed(r"\$ (ringlog outbox .*)")]
     python(
         "-c", "import billing, shop; shop.Base.metadata.create_all(shop.engine); shop.place(1, 7)"
     )
