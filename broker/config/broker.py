@@ -483,6 +483,14 @@ class BrokerConfig:
         "waiting for new records. Further ones get BUSY.",
         limits=(1, 1_000_000),
     )
+    max_fetch_session_partitions: int = setting(
+        250_000,
+        "Maximum number of partitions in the fetch sessions of all consumers, including Kafka's. "
+        "A partition counts once for each consumer that waits for it, and takes under 1 KiB. "
+        "Further consumers send ordinary fetches, which cost more CPU time, and the broker "
+        "logs a warning.",
+        limits=(1, 100_000_000),
+    )
     fetch_max_bytes: int = setting(
         50 * MIB,
         "Maximum size of the records in one fetch response. The first batch is "

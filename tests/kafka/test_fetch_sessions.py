@@ -2,10 +2,9 @@
 
 import pytest
 
-from ringlog.broker.handlers import fetch_sessions
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import core
-from tests.kafka.wire import batch
+from tests.kafka.wire import KafkaBroker, batch
 
 
 class Reader:
@@ -91,8 +90,10 @@ def test_an_unknown_topic_is_reported_and_ends_the_session(reader):
     assert reader.ask({}).error_code == Code.FETCH_SESSION_ID_NOT_FOUND
 
 
-def test_a_client_that_gets_no_session_is_still_served(reader, monkeypatch):
-    monkeypatch.setattr(fetch_sessions, "MAX_PARTITIONS", 2)
-    reader.produce(1)
-    assert reader.fetch({0: 0, 1: 0}) == {0: (0, False), 1: (1, True)}
-    assert reader.id == 0
+def test_a_client_that_gets_no_session_is_still_served(tmp_path):
+    with KafkaBroker(tmp_path, max_fetch_session_partitions=2) as broker, broker.wire() as wire:
+        broker.create_topic("wide", 3)
+        reader = Reader(wire)
+        reader.produce(1)
+        assert reader.fetch({0: 0, 1: 0}) == {0: (0, False), 1: (1, True)}
+        assert reader.id == 0

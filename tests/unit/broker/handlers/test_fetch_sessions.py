@@ -87,14 +87,19 @@ def test_a_request_out_of_sequence_or_on_another_connection_has_no_session(bench
 
 
 @pytest.mark.parametrize("ends_by", ["idling", "closing"])
-def test_sessions_share_a_limit_and_release_their_part(bench, monkeypatch, ends_by):
-    monkeypatch.setattr(fetch_sessions, "MAX_PARTITIONS", 5)
-    first = send(bench, 0, row(0), row(1), row(2), wait_ms=0)
-    assert send(bench, 0, row(0), row(1), sender=b"other").body == ENDED
+def test_sessions_share_a_limit_and_release_their_part(caplog, ends_by):
+    bench = Bench(max_fetch_session_partitions=5)
+    bench.create("t", 3)
+    send(bench, 0, row(0), row(1), row(2), wait_ms=0)
+    for _ in range(3):
+        assert send(bench, 0, row(0), row(1), sender=b"other").body == ENDED
+    assert caplog.text.count("raise max_fetch_session_partitions") == 1
+    first = send(bench, 1, wait_ms=0)
+    assert named(first) == []
     first.is_connected = ends_by == "idling"
     bench.advance(fetch_sessions.SWEEP_MS + fetch_sessions.IDLE_MS * first.is_connected)
     assert named(send(bench, 0, row(0), row(1), sender=b"other", wait_ms=0)) == []
-    assert send(bench, 1).body == ENDED
+    assert send(bench, 2).body == ENDED
 
 
 def test_an_impossible_name_is_not_stored(bench):
