@@ -15,6 +15,7 @@ import contextlib
 import logging
 import socket
 import socketserver
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from http import HTTPStatus
@@ -46,7 +47,7 @@ class _Page(NamedTuple):
 class MetricsListener(socketserver.ThreadingTCPServer):
     """Serves HTTP from its creation until `close`."""
 
-    allow_reuse_address = True
+    allow_reuse_address = sys.platform != "win32"  # there it would share a port that is in use
     daemon_threads = True
     request_queue_size = MAX_CONNECTIONS
 

@@ -13,6 +13,7 @@ from ringlog.client import Admin
 from ringlog.testing import LocalBroker
 from ringlog.tools.cli import COMMANDS, SERVER_COMMANDS
 from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import until
 from tests.platforms.conftest import RINGLOG
 
 pytestmark = pytest.mark.cluster
@@ -109,6 +110,58 @@ def test_ctrl_c_stops_a_worker_gently(windows, broker, prefix):
     with Admin(broker.address, credentials=broker.credentials) as admin:
         group = admin.describe_group("g")
     assert (len(group.members), group.lag) == (0, 0)
+
+
+DJANGO_SETTINGS = """
+INSTALLED_APPS = ["ringlog.django"]
+SQLITE = {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": {"transaction_mode": "IMMEDIATE"}}
+DATABASES = {"default": SQLITE | {"NAME": "shop.db"}}
+"""
+DJANGO_HANDLER = """
+from ringlog.django import outbox
+
+def book(value: int):
+    outbox.send("payments", str(value))
+"""
+
+
+def test_django_relays_its_outbox_and_runs_a_worker(windows, broker):
+    (windows.folder / "settings.py").write_text(DJANGO_SETTINGS)
+    (windows.folder / "ledger.py").write_text(DJANGO_HANDLER)
+    windows.variables["DJANGO_SETTINGS_MODULE"] = "settings"
+    manage = "import sys, runpy; sys.path.append('.'); runpy.run_module('django', None, '__main__')"
+    broker.create_topic("orders")
+    broker.produce("orders", 42)
+    windows.run(manage, "migrate")
+    windows.ringlog(
+        "worker", "ledger:book", "--django", "--topic", "orders", "--group", "g", "--until-end"
+    )
+    windows.run(manage, "ringlog_relay", "--until-end")
+    assert [record.value for record in broker.records("payments")] == [b'"42"']
+
+
+SQLALCHEMY = """
+import sqlalchemy as sa
+from ringlog.sqlalchemy import Outbox
+
+outbox = Outbox(metadata := sa.MetaData())
+with sa.create_engine("sqlite:///shop.db").begin() as connection:
+    metadata.create_all(connection)
+    outbox.send(connection, "payments", 42)
+"""
+
+
+def test_a_relay_keeps_its_metrics_port_and_stops_at_ctrl_c(windows, broker):
+    windows.run(SQLALCHEMY)
+    words = ("outbox", "relay", "--database-url", "sqlite:///shop.db", "--metrics-listen")
+    with windows.starting(RINGLOG, *words, "127.0.0.1:0") as relay:
+        address = re.search(r"http://(\S+)/metrics", relay.stderr.readline().decode())[1]
+        until(lambda: broker.records("payments"), timeout_s=120)
+        assert "cannot listen on" in windows.ringlog(*words, address, status=3)
+        windows.press_ctrl_c()
+        _, errors = relay.communicate()
+    assert relay.returncode == 0, errors
+    assert [record.value for record in broker.records("payments")] == [b"42"]
 
 
 def test_ctrl_c_stops_consume(windows, broker):

@@ -1,11 +1,13 @@
 """What only a real Windows Python can show. The tests in `test_windows.py` run in Wine too."""
 
 import os
+import time
 
 import pytest
 
 from ringlog.testing import LocalBroker
 from tests.fixtures.paths import ROOT
+from tests.platforms.conftest import RINGLOG
 from tests.platforms.wine import windows_path
 from tests.repo.test_packaging import copy_tree
 
@@ -59,6 +61,7 @@ def test_plain(): pass
 def test_with_a_broker(ringlog_broker): pass
 """
     (wine.folder / "test_app.py").write_text(tests)
+    wine.variables["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # a build leaves its entry point in ROOT
     output = wine.run("import pytest; pytest.main(['-p', 'ringlog.testing.plugin'])")
     assert "1 passed, 1 error" in output
     assert "WSL" in output
@@ -83,6 +86,14 @@ print(status.st_size, status.st_mtime_ns, status.st_ino, status.st_ctime_ns)
     after = wine.run(stamp).split()
     assert before[:3] == after[:3]
     assert int(before[3]) < int(after[3])
+
+
+def test_a_job_warns_that_a_new_delivery_may_be_cut_off(wine, broker):
+    (wine.folder / "a.txt").write_text("one\ntw")
+    os.utime(wine.folder / "a.txt", (time.time() + 600,) * 2)  # new, however slow the start
+    words = ("produce", "payments", "a.txt", "--job", "j", "--files-are", "deliveries")
+    with wine.starting(RINGLOG, *words) as job:
+        assert b"may be cut off" in job.communicate()[1]
 
 
 def test_a_file_can_be_rotated_while_a_job_reads_it(wine):

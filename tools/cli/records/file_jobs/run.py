@@ -269,7 +269,7 @@ class FileJob:
         path = task.file.file.path
         is_open = self._is_uploading(task)
         if state.open_bytes and (is_open or may_have_unseen_writer(task.file)):
-            doubt = "is still being written" if is_open else "has just been written by another user"
+            doubt = "is still being written" if is_open else "may still be being written"
             say(
                 f"warning: {path} {doubt}. Its last row has no line ending, and was sent although "
                 f"it may be cut off; {UPLOAD_HINT}"

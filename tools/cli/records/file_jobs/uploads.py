@@ -2,6 +2,7 @@
 
 import os
 import stat
+import sys
 import time
 from contextlib import suppress
 from functools import cached_property
@@ -10,7 +11,7 @@ from pathlib import Path
 from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
 
 RECENT_S = 60
-"""For this long after its last change, another user's file may have a writer that is not seen."""
+"""For this long after its last change, a file may have a writer that is not seen."""
 
 
 class Uploads:
@@ -41,9 +42,9 @@ class Uploads:
 
 
 def may_have_unseen_writer(file: Snapshot) -> bool:
-    """Return True for a recent file of another user, whose processes may be hidden."""
-    is_foreign = hasattr(os, "geteuid") and file.status.st_uid != os.geteuid()
-    return is_foreign and age_s(file) < RECENT_S
+    """Return True for a recent file whose writer may be hidden: another user, or off Linux, any."""
+    may_be_hidden = sys.platform != "linux" or file.status.st_uid != os.geteuid()
+    return may_be_hidden and age_s(file) < RECENT_S
 
 
 def age_s(file: Snapshot) -> float:
