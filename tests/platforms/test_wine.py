@@ -30,7 +30,8 @@ def run_client_tests(wine, *options):
 
 @pytest.mark.timeout(3600)
 def test_the_client_tests_pass(wine):
-    run_client_tests(wine)
+    # pyarrow takes its time zones from Windows' icu.dll, which Wine lacks.
+    run_client_tests(wine, "-k", "not Berlin")
 
 
 def test_the_c_extension_compiles_and_works(windows_python, wine, broker, tmp_path):
