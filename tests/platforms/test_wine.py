@@ -92,7 +92,7 @@ print(status.st_size, status.st_mtime_ns, status.st_ino, status.st_ctime_ns)
 def test_a_job_warns_that_a_new_delivery_may_be_cut_off(wine, broker):
     (wine.folder / "a.txt").write_text("one\ntw")
     os.utime(wine.folder / "a.txt", (time.time() + 600,) * 2)  # new, however slow the start
-    words = ("produce", "payments", "a.txt", "--job", "j", "--files-are", "deliveries")
+    words = ("produce", "t", "a.txt", "--job", "j", "--files-are", "deliveries")
     with wine.starting(RINGLOG, *words) as job:
         assert b"may be cut off" in job.communicate()[1]
 
