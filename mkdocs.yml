@@ -1,4 +1,4 @@
-# The manual as a site: see tools/docs. The navigation comes from the tables in docs/README.md.
+# The manual as a site: see tools/docs. The navigation comes from the README.md of docs/ and its folders.
 site_name: ringlog
 hooks: [docs/site/hooks.py]
 exclude_docs: |

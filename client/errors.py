@@ -237,7 +237,7 @@ class BatchTooLarge(BrokerError, wire=ErrorCode.BATCH_TOO_LARGE):
 
 
 class InvalidTimestamp(BrokerError, wire=ErrorCode.INVALID_TIMESTAMP):
-    """A timestamp is negative or more than an hour ahead of the broker's clock."""
+    """A timestamp is negative, or outside the topic's `message.timestamp.*.max.ms` limits."""
 
 
 class InvalidRecord(BrokerError, wire=ErrorCode.INVALID_RECORD):

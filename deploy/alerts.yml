@@ -1,4 +1,4 @@
-# Prometheus alert rules for ringlog. docs/operations/operations.md explains them.
+# Prometheus alert rules for ringlog. docs/reference/alerts.md explains them.
 # Scrape each cluster as a job whose name starts with "ringlog".
 groups:
   - name: ringlog-brokers

@@ -1,5 +1,5 @@
 # Three brokers with keys, a Kafka listener with TLS, and the console. Needs Kubernetes 1.32 or
-# later, three nodes and a ZooKeeper ensemble. docs/operations/operations.md has the steps.
+# later, three nodes and a ZooKeeper ensemble. docs/operations/kubernetes.md has the steps.
 apiVersion: v1
 kind: Service
 metadata:

@@ -92,7 +92,7 @@ LOST_COPY_HINT = (
 LOST_GROUPS_HINT = (
     "group state cannot be read past these records: stop the brokers, run ringlog log "
     "verify DATA_DIR --repair --replicated on each, and follow the steps for __groups "
-    "in docs/operations/damage.md"
+    "in docs/reference/recovery.md"
 )
 BLOCKED_COMMIT_HINT = (
     "start the brokers of all its replicas; if that does not help, stop this broker "

@@ -12,6 +12,8 @@ from mkdocs.structure.pages import Page
 
 DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parent
+SECTIONS = ("guides", "operations", "reference", "internals")
+INDEX_LINK = re.compile(r"\]\((\w[\w/-]*\.md)\)")
 CLIENTS = ("BatchProducer", "Consumer", "Admin")
 API = ("pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
 API += ("testing.plugin",)
@@ -27,17 +29,15 @@ gc.set_threshold(200_000)  # a build keeps the parsed sources, which each full c
 
 
 def on_config(config: MkDocsConfig) -> None:
-    """Build the navigation from the sections of the manual's index."""
-    config.nav = []
-    listed = set()
-    for section in f"Start\n{(DOCS / 'README.md').read_text()}".split("\n## "):
-        title, _, text = section.partition("\n")
-        text = text.partition("\n### ")[0]
-        pages = dict.fromkeys(re.findall(r"\]\((\w[\w/-]*\.md)\)", text))
-        config.nav.append({title: [page for page in pages if page not in listed]})
-        listed.update(pages)
-    config.nav.insert(0, "README.md")
+    """Build the navigation from the manual's index, and from the index of each section."""
+    first = INDEX_LINK.findall((DOCS / "README.md").read_text().partition("\n## Find a page")[0])
+    config.nav = ["README.md", {"From nothing to production": first}]
+    for section in SECTIONS:
+        names = INDEX_LINK.findall((DOCS / section / "README.md").read_text())
+        pages = dict.fromkeys(f"{section}/{name}" for name in ["README.md", *names])
+        config.nav.append({section.title(): [page for page in pages if page not in first]})
     config.nav.insert(-1, {"Python API": [f"api/{name}.md" for name in _api_pages()]})
+    config.nav += [f"{name}.md" for name in ("install", "glossary")]
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:

@@ -25,7 +25,7 @@ NAMES = (
 
 
 class Options(NamedTuple):
-    """The settings of a transport. docs/guides/celery.md describes them."""
+    """The settings of a transport. docs/reference/celery.md describes them."""
 
     servers: str
     credentials: str | None

@@ -1,7 +1,6 @@
 """`send_table` stores each row of any library's table once, and exactly."""
 
 import asyncio
-import re
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -13,7 +12,6 @@ import pytest
 from ringlog.client import AsyncBatchProducer, BatchProducer, InvalidArgument
 from ringlog.client.tracing import AsyncTracedProducer, TracedProducer
 from ringlog.testing import LocalCluster
-from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
 
 NOON = datetime(2024, 7, 1, 12, tzinfo=UTC)
@@ -158,14 +156,6 @@ def test_missing_pyarrow_is_explained():
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
     assert f"tables need pyarrow; run: {sys.executable} -m pip install" in done.stderr.decode()
-
-
-def test_guide_works_as_printed(broker, stored, capsys):
-    guide = (ROOT / "docs/guides/ingest.md").read_text()
-    exec("\n".join(re.findall(r"```py(?:thon)?\n(.*?)```", guide, re.DOTALL)), {})
-    assert "stopped after 1000 records" in capsys.readouterr().out
-    assert len(stored("readings")) == 4001
-    assert len(stored("history")) == 3000
 
 
 @pytest.mark.cluster

@@ -62,7 +62,7 @@ def test_a_publisher_warns_once_of_each_ignored_setting(shop):
 
 
 def test_the_guide_lists_every_option():
-    guide = (ROOT / "docs/guides/celery.md").read_text()
+    guide = (ROOT / "docs/reference/celery.md").read_text()
     assert [name for name in NAMES if f"| `{name}` |" not in guide] == []
 
 

@@ -1,4 +1,4 @@
-"""With keys, the traffic listed in docs/operations/security.md does not exhaust a broker.
+"""With keys, the traffic listed in docs/reference/security.md does not exhaust a broker.
 
 Each test has a broker process of its own, whose peak memory is checked at the end.
 """

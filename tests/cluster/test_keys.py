@@ -80,7 +80,7 @@ def steady_traffic(addresses, key):
 
 
 def test_running_cluster_switches_to_keys_and_replaces_them(tmp_path, zookeeper, monkeypatch):
-    """Follows the two procedures of docs/operations/access-control.md."""
+    """Follows the two procedures of docs/reference/access-control.md."""
     broker_key, admin_key = create_keys(tmp_path / "keys")
     keys("trust", broker_key, admin_key, "--add", "plaintext")
     monkeypatch.setenv("RINGLOG_CREDENTIALS", str(admin_key))

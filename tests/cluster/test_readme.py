@@ -1,4 +1,7 @@
-"""Run the examples in the README and the guides against a real broker."""
+"""Test the quickstart, and the examples that need signals or several hosts.
+
+tests/manual runs the other examples.
+"""
 
 import os
 import re
@@ -21,14 +24,7 @@ from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
 GUIDES = ("docs/guides/groups.md", "docs/reference/groups.md", "docs/operations/cluster.md")
-BLOCK = re.compile(r"^```(console|python|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
-# Commands that are skipped here, because they install ringlog or are tested separately.
-NOT_RUN = {
-    "git clone URL ringlog && cd ringlog",
-    "tools/quickstart",
-    "tools/test",
-    "ringlog cluster local --install",  # tests/cluster/test_tools_cluster.py
-}
+BLOCK = re.compile(r"^```(python|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 def blocks(kind: str) -> list[str]:
@@ -74,63 +70,16 @@ def broker_from(command: str, folder: Path, shell: Mapping[str, str]) -> Iterato
     assert process.returncode == 0, complaints
 
 
-def follow_readme(folder, shell):
-    """Run the README's commands and programs in order, and check their output."""
-    address = shell["RINGLOG_BOOTSTRAP_SERVERS"]
-    text = (ROOT / "README.md").read_text()
-    steps = []
-    for kind, body in BLOCK.findall(text):
-        if kind == "python":
-            steps.append([sys.executable, "-W", "error", "-c", body])
-        else:
-            commands = [line.removeprefix("$ ") for line in body.splitlines()]
-            steps += [command.split() for command in commands if command not in NOT_RUN]
-    *_, dead_letters, total = (
-        subprocess.check_output(step, cwd=folder, env=shell, text=True) for step in steps
-    )
-    assert dead_letters.count("the payment is empty") == 1
-    assert total == f"{sum(range(1000))}\n"
-    with Admin(address) as admin:
-        assert admin.describe_group("ledger").lag == 0
-
-
-def follow_tutorial(tmp_path, **variables):
-    """Run the README and then the tutorial on one broker, with these environment variables."""
-    shell = environment(address := free_address()) | variables
-    text = (ROOT / "docs/tutorial.md").read_text()
-    found = BLOCK.findall(text)
-    programs = (body for kind, body in found if kind == "python")
-    for name, body in zip(re.findall(r"Save this as `(.*?)`", text), programs, strict=True):
-        (tmp_path / name).write_text(body)
-    start, *steps = (line for kind, body in found if kind == "sh" for line in body.splitlines())
-    with broker_from(start, tmp_path, shell):
-        follow_readme(tmp_path, shell)
-        output = {
-            step: subprocess.check_output(step.split(), cwd=tmp_path, env=shell, text=True)
-            for step in steps
-        }
-        with Admin(address) as admin:
-            assert admin.describe_group("shipping").lag == 0
-    assert output["python worker.py book pen"] == "shipped book\nshipped pen\n"
-    assert "out of stock: lamp" in output["ringlog dlq show orders shipping"]
-    assert output["python worker.py book pen lamp"] == "shipped lamp\n"
-    assert (tmp_path / "orders.jsonl").read_text().count("\n") == 3  # without the redriven copy
-    assert (tmp_path / "ringlog-data").is_dir()
-
-
-def test_readme_and_then_the_tutorial(tmp_path):
-    follow_tutorial(tmp_path)
-
-
 def set_up_the_guide(address):
-    (script,) = [block for block in blocks("sh") if "parcels" in block]
-    subprocess.run(["bash", "-eo", "pipefail", "-c", script], env=environment(address), check=True)
+    with Admin(address) as admin, BatchProducer(address) as producer:
+        admin.create_topic("parcels")
+        admin.create_topic("shipped")
+        producer.send("parcels", b'{"item": "book"}')
 
 
-def test_python_examples(tmp_path: Path) -> None:
+def test_poll_loop_example(tmp_path: Path) -> None:
     address = free_address()
-    # tests/peers/test_worker_postgres.py runs the example that needs PostgreSQL.
-    code = "\n".join(one for one in blocks("python") if not is_worker(one) and "psycopg" not in one)
+    (code,) = [one for one in blocks("python") if "consumer.nack(" in one]
     with broker_from("ringlog broker", tmp_path, environment(address)):
         set_up_the_guide(address)
         done = subprocess.run(

@@ -15,8 +15,9 @@ import pytest
 
 from ringlog.client.admin.sync import Admin
 from ringlog.tools.launch.cluster_command import ClusterRun
-from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalCluster
-from ringlog.tools.launch.ports import free_port, is_free
+from ringlog.tools.launch.local_cluster import LocalCluster
+from ringlog.tools.launch.ports import is_free
+from tests.fixtures.clusters import free_base_port
 from tests.fixtures.paths import ROOT
 from tests.fixtures.software import ZOOKEEPER, needs
 from tests.fixtures.waiting import until
@@ -26,16 +27,6 @@ from tests.kafka.clients import produce
 pytestmark = needs(*ZOOKEEPER)
 
 WAIT_TIMEOUT_S = 90
-
-
-def free_base_port(brokers: int) -> int:
-    """Return the start of a free port range that fits `brokers` brokers and ZooKeeper."""
-    for _ in range(100):
-        base = free_port()
-        wanted = range(base, base + PORTS_PER_BROKER * (brokers + 1))
-        if wanted[-1] <= 65_535 and all(is_free(port) for port in wanted):
-            return base
-    raise AssertionError("no free ports")
 
 
 class Run:

@@ -16,7 +16,7 @@ from tests.fixtures.clients import make_topic
 from tests.repo.source_tree import ROOT
 
 GUIDE = (ROOT / "docs/guides/failures.md").read_text()
-RECIPES = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+RECIPES = re.findall(r"```py\n(.*?)```", GUIDE, re.DOTALL)
 
 
 def settings_of(recipe):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.test_readme import follow_tutorial
+from tests.manual.test_examples import PAGES, follow
 from tests.repo.test_packaging import copy_tree, install, run
 
 
@@ -33,4 +33,4 @@ def test_tutorial_runs_from_the_wheel(tmp_path):
     variables = {"PATH": path, "PYTHONPATH": str(site)}
     probe = "import ringlog.client; print(ringlog.client.__file__)"
     assert run("python", "-c", probe, cwd=project, **variables).startswith(str(site))
-    follow_tutorial(project, **variables)
+    follow(PAGES["docs/tutorial"].read_text(), project, **variables)

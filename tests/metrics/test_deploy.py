@@ -30,7 +30,7 @@ def test_alerts_and_dashboard_use_only_exported_metrics(exported):
 
 
 def test_manual_lists_exactly_the_exported_metrics_and_alerts(exported):
-    manual = (ROOT / "docs/operations/operations.md").read_text()
+    manual = (ROOT / "docs/reference/alerts.md").read_text()
     reference = (ROOT / "docs/reference/metrics.md").read_text()
     documented = {name for name in METRIC.findall(reference) if name.startswith("ringlog_")}
     assert documented == {name for name in exported if name.startswith("ringlog_")}

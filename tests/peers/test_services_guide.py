@@ -10,7 +10,6 @@ from contextlib import contextmanager, suppress
 import httpx
 import pytest
 
-from ringlog.client import BatchProducer
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.paths import ROOT
@@ -153,16 +152,6 @@ def test_fastapi_and_the_worker_charge_orders_now_and_later(project):
         assert post(port, "/orders", json={"total": 12}) == 200
         assert post(port, "/orders?delay_ms=500", json={"total": 30}) == 200
         assert [worker.stdout.readline() for _ in range(2)] == ["charged 12\n", "charged 30\n"]
-
-
-def test_worked_failure(project, broker):
-    make_topic(broker.address, "cards")
-    with BatchProducer(broker.address) as producer:
-        producer.send("cards", b"5000")
-        producer.send("cards", b"12")
-    project.run(re.search(r"# cards.py; (.*)", GUIDE)[1])
-    assert (project.folder / "receipts.txt").read_text() == "charged 12\n"
-    assert "card declined" in project.run("ringlog dlq show cards bank")
 
 
 def test_plain_route(project, broker):

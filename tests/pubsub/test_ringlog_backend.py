@@ -20,7 +20,6 @@ from ringlog.pubsub import (
     get_pubsub,
 )
 from ringlog.testing import LocalBroker
-from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 from tests.pubsub.conformance import (
@@ -51,18 +50,6 @@ def admin(server):
 
 def logged(caplog, pattern):
     return re.search(pattern, caplog.text)
-
-
-def test_programs_in_the_manual_run(server, capsys, monkeypatch):
-    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", server.address)
-    page = (ROOT / "docs/guides/pubsub.md").read_text()
-    for program in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
-        if "trustgraph" not in program:
-            exec(program, {"__name__": __name__})
-    assert capsys.readouterr().out.splitlines() == [
-        "Document(title='Raft', pages=18) {'user': 'anna'}",
-        "no dead letters",
-    ]
 
 
 class TestRinglog(Conformance):

@@ -31,6 +31,7 @@ FEATURES = {
     "tests/frameworks/": r"frameworks|handler_context|worker_t|^tools/cli/worker/",
     "tests/jobs/": r"^tools/cli/records/(?!consume|export|output)",
     "tests/kit/": r"^examples/|^ringlog/(testing|envelope|idempotency)|^tools/cli/worker/",
+    "tests/manual/": r"^README|^docs/(tutorial|guides/|operations/)|^tools/cli/(?!bench)",
     "tests/native_transactions/": r"transaction",
     "tests/platforms/": r"cross_platform|readers|compression|signals|^tools/(test|quick|env)",
     "tests/replay/": r"replay|export|/tables/|/delta/",

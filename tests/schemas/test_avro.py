@@ -4,14 +4,12 @@ import asyncio
 import enum
 import json
 import math
-import re
 import socket
 import struct
 import time
 from dataclasses import asdict, dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Literal, NotRequired, TypedDict
 from uuid import UUID, uuid4
@@ -29,7 +27,7 @@ from ringlog.tools.launch.ports import free_port
 from tests.console.conftest import Browser
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.console import MARKUP, console_for
-from tests.fixtures.schema_registry import Rest, record, registry_for
+from tests.fixtures.schema_registry import record, registry_for
 from tests.fixtures.waiting import until
 
 FLOW = "flow:tg:orders"
@@ -285,15 +283,3 @@ def test_the_console_shows_schemas_and_searches_decoded_records(broker, url):
         assert (html.count("<details"), last["done"] < 1) == (100, True)
         html, last = search(text="THÉ", cursor=last["cursor"])
         assert (html.count("<details"), last["done"], last["cursor"]) == (50, 1, "")
-
-
-def test_the_guide_runs(broker, url, capsys, monkeypatch):
-    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", broker.address)
-    guide = (Path(__file__).parents[2] / "docs/guides/schemas.md").read_text()
-    (code,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
-    make_topic(broker.address, "orders")
-    code = code.replace("http://127.0.0.1:8081", url)
-    exec(code, {"__name__": __name__})
-    assert capsys.readouterr().out == "Order(item='tea', count=2)\n"
-    with Rest(url) as rest:
-        assert rest.get("/subjects").json() == ["orders-value"]

@@ -209,7 +209,7 @@ def _refuse_data_in(other: Path, config: BrokerConfig) -> None:
         raise ConfigError(
             f"this broker's data directory would be {chosen}, but {other} holds a broker's data",
             hint=f"correct data_dir, move that data to {chosen}, or rename {other} if it is "
-            "obsolete; docs/operations/operations.md has the steps",
+            "obsolete; docs/reference/deployment.md has the steps",
         )
 
 

@@ -128,7 +128,7 @@ def verify(
     --repair removes the damaged batches of a partition with one replica, and saves a copy of their
     bytes. The other records keep their offsets, and consumers are told which ones were lost. For a
     replicated partition, the command prints what to do. If no replica is intact, truncate one with
-    --replicated and then run `ringlog cluster recover`. See docs/operations/damage.md.
+    --replicated and then run `ringlog cluster recover`. See docs/reference/recovery.md.
 
     After a crash, --repair also replays the journal, so that an older release can open the data.
 

@@ -103,7 +103,7 @@ are internal** and may change or move in any release. The public names have type
 mypy and pyright find without any configuration.
 
 1. Every name in `ringlog.client.__all__`. The names in `ringlog.client.tracing` are public too, and
-   [Operations](../operations/operations.md#tracing) describes them.
+   [Tracing](../guides/tracing.md) describes them.
 2. The other types that these pages or the public signatures name, imported from the module given in
    their table. These are in no table: `ringlog.client.messages.DescribeBrokerResponse`,
    `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`,

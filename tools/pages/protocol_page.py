@@ -24,7 +24,7 @@ _HEAD = f"""# Wire protocol
 
 Clients connect with a ZeroMQ DEALER socket to the broker's ROUTER socket. Do not set a routing id:
 if it is already in use, the broker never reads from the connection (see
-[Security](../operations/security.md#what-does-not-hold)).
+[Security](../reference/security.md#what-does-not-hold)).
 
 A message consists of a header frame and any payload frames:
 

@@ -27,7 +27,7 @@ from ringlog.tools.cli.options import (
     require_extra,
     time_ms,
 )
-from ringlog.tools.cli.output import say
+from ringlog.tools.cli.output import counted, say
 from ringlog.tools.cli.records.export_files import COMPRESSORS, STANDARD_OUTPUT, opened
 from ringlog.tools.cli.records.export_folder import folder_warning
 from ringlog.tools.cli.records.export_formats import WRITERS, Export, Layout
@@ -262,7 +262,7 @@ def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
 
         def report_commit() -> None:
             lag = f"; group {job.group_id} shows the lag" if job.shows_lag else ""
-            say_rarely(f"committed {job.exported:,} rows{lag}", "progress")
+            say_rarely(f"committed {counted(job.exported, 'row')}{lag}", "progress")
 
         job.on_commit = report_commit
         if options.follow:

@@ -14,7 +14,7 @@ MIB = 1 << 20
 
 
 def test_the_example_of_the_manual():
-    page = (ROOT / "docs/operations/operations.md").read_text()
+    page = (ROOT / "docs/operations/deploying.md").read_text()
     toml = re.search(r"```toml\n(brokers_per_host.*?)```", page, re.S)[1]
     third = for_instance(build_config(toml=toml, environment={}, flags={"data_dir": "/d"}), 3)
     assert (third.broker_id, third.data_dir, third.rack) == (103, "/d/3", "zone-a")

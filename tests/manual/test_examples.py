@@ -1,0 +1,53 @@
+"""The examples of the README, the tutorial and the task pages print what those pages show."""
+
+import pytest
+
+from tests.fixtures.paths import ROOT
+from tests.manual import outputs
+from tests.manual.reader import Reader
+from tests.manual.steps import steps_of
+
+# These need a database or a Django project. tests/frameworks and tests/outbox run them.
+TESTED_ELSEWHERE = {"django", "flask", "outbox"}
+NEED_PEERS = {"guides/services"}  # FastAPI
+PAGES = {
+    f"{path.parent.name}/{path.stem}": path
+    for pattern in ("docs/tutorial.md", "docs/guides/*.md", "docs/operations/*.md")
+    for path in sorted(ROOT.glob(pattern))
+    if path.stem not in TESTED_ELSEWHERE and steps_of(path.read_text())
+} | {"README": ROOT / "README.md"}
+
+
+def follow(page, folder, **variables):
+    with Reader(folder, **variables) as reader:
+        for step in steps_of(page):
+            reader.follow(step)
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(one, marks=[pytest.mark.peers] if one in NEED_PEERS else []) for one in PAGES],
+)
+def test_page(name, tmp_path):
+    follow(PAGES[name].read_text(), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("block", "complaint"),
+    [
+        ("```console\n$ echo 2 records\n3 records\n```", "The page shows"),
+        ("```console\n$ false\n```", "exited with 1"),
+        ("```python\nprint(1)\n```\n\n```text\n2\n```", "The page shows"),
+    ],
+)
+def test_a_wrong_example_fails(block, complaint, tmp_path):
+    with pytest.raises(AssertionError, match=complaint):
+        follow(block, tmp_path)
+
+
+def test_only_times_ids_and_omitted_lines_may_differ():
+    shown = "sent 2 records in 0.45 s (4/s)\n...\n[4711] INFO"
+    printed = "sent 2 records in 1.50 s (1/s)\na\nb\n[99] INFO"
+    assert outputs.match(shown, printed)["4711"] == "99"
+    assert outputs.match(shown, printed.replace("2 records", "3 records")) is None
+    assert outputs.match(shown, f"a warning\n{printed}") is None
