@@ -54,11 +54,11 @@ class Resets:
         self._reached = 0
         """How far the application has come under the grants that ended after the last reset."""
 
-    def note_ended(self, offsets: range, committed: int, received_end: int) -> None:
+    def note_ended(self, offsets: range, committed: int, position: int) -> None:
         """Record the end of a grant, from which the application may still commit `offsets`."""
         self._ended.append(offsets)
         self._last_committed = committed
-        self._reached = max(self._reached, received_end)
+        self._reached = max(self._reached, position)
 
     def note_granted(self, committed: int) -> None:
         """Record the start of a grant at the offset `committed`.

@@ -181,3 +181,31 @@ def test_a_transaction_that_acks_earlier_records_is_aborted(address, to, acks_fi
         with pytest.raises(TransactionAborted):
             transact()
         assert (consumer.committed(ZERO), take(consumer, 1)) == (to, [to])
+
+
+def test_positions_past_a_transaction_marker_count_only_after_the_rewind(tmp_path):
+    """A position can be beyond the last delivered record, because a marker has an offset."""
+
+    def read_to_the_end():
+        got = []
+
+        def is_at_end():
+            got.extend(record.offset for record in consumer.poll(0.05))
+            return consumer.position(ZERO) == 6
+
+        until(is_at_end)
+        return got
+
+    with broker_with_topic(tmp_path) as address:
+        with (
+            BatchProducer(address, transactional_id="id") as producer,
+            producer.transaction() as tx,
+        ):
+            for _ in range(5):
+                tx.send(TOPIC, b"paid")
+        with member(address, ack_policy="commit") as consumer:
+            read_to_the_end()
+            reset(address, consumer, 0)
+            assert (consumer.commit({ZERO: 6}), consumer.committed(ZERO)) == ([ZERO], 0)
+            assert read_to_the_end() == [0, 1, 2, 3, 4]
+            assert (consumer.commit({ZERO: 6}), consumer.committed(ZERO)) == ([], 6)
