@@ -5,6 +5,7 @@ import gzip
 import lzma
 import os
 import shutil
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import BatchProducer
+from ringlog.storage import portable
 from tests.jobs.conftest import append
 from tests.jobs.test_kinds_of_files import CSV, DELIVERIES, write
 
@@ -175,6 +177,30 @@ def test_an_upload_that_no_run_saw_is_reported_when_its_row_grows(target):
     append("in/a", "50\n")
     assert "the stored row is cut off" in job(target, "--quiet")
     assert target.values() == [1, 12, 1, 1250]
+
+
+@sees_writers
+def test_an_upload_is_seen_although_its_process_is_hidden(target):
+    """/proc shows neither OpenSSH's SFTP server nor a process outside the job's container."""
+    one, other = socket.socketpair()
+    with one, other:
+        with Path(append("in/a", "1\n12")).open("ab") as upload:
+            socket.send_fds(one, [b"."], [upload.fileno()])  # open, but in no process
+        os.utime("in/a", (0, 0))
+        assert "left for a later run" in job(target, "--min-age=1h")
+        assert "may be cut off" in job(target)
+    append("in/a", "50\n")
+    job(target)
+    assert target.values() == [1, 12, 1250]
+
+
+@sees_writers
+def test_a_new_file_on_a_network_share_may_have_a_writer_elsewhere(target, monkeypatch):
+    device = Path().stat().st_dev
+    mount = f"36 25 {os.major(device)}:{os.minor(device)} / /in rw shared:1 - nfs4 files:/in rw\n"
+    monkeypatch.setattr(portable, "MOUNTS", Path(append("mounts", mount)))
+    os.utime(write("in/a", "12"), (0, 2**32))  # stays recent however slow the test is
+    assert "may be cut off" in job(target)
 
 
 @sees_writers

@@ -27,7 +27,7 @@ from ringlog.tools.cli.records.file_jobs.field_types import earlier_types, type_
 from ringlog.tools.cli.records.file_jobs.matching import match
 from ringlog.tools.cli.records.file_jobs.snapshots import FileChanged, snapshot_of
 from ringlog.tools.cli.records.file_jobs.tasks import UPLOAD_HINT, Rules, Task, paths_of
-from ringlog.tools.cli.records.file_jobs.uploads import Uploads, age_s, may_have_unseen_writer
+from ringlog.tools.cli.records.file_jobs.uploads import Uploads, age_s
 from ringlog.tools.cli.records.folders import InputFile
 from ringlog.tools.cli.records.input_files import InputFiles
 from ringlog.tools.cli.records.tombstones import warn_about_tombstones
@@ -268,7 +268,7 @@ class FileJob:
             return state
         path = task.file.file.path
         is_open = self._is_uploading(task)
-        if state.open_bytes and (is_open or may_have_unseen_writer(task.file)):
+        if state.open_bytes and (is_open or self._uploads.may_have_unseen_writer(task.file)):
             doubt = "is still being written" if is_open else "may still be being written"
             say(
                 f"warning: {path} {doubt}. Its last row has no line ending, and was sent although "
