@@ -1,5 +1,6 @@
 """Handlers inside their caller's Flask context."""
 
+import asyncio
 import sqlite3
 import threading
 from contextlib import closing
@@ -11,7 +12,7 @@ from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.orm import scoped_session, sessionmaker
 
-from ringlog.client import Admin, RejectRecord
+from ringlog.client import Admin, AsyncConsumer, RejectRecord
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
@@ -88,6 +89,81 @@ def test_the_next_call_does_not_commit_the_writes_of_a_rejected_record(broker, s
 
     assert run(broker, handle, 3) == [1]
     assert shop.stored() == [0, 2]
+
+
+def write(shop, way, number):
+    session = shop.database.session
+    if way == "text":
+        session.execute(sqlalchemy.text('INSERT INTO "order" VALUES (:id)'), {"id": number})
+    elif way == "returning":
+        session.scalar(sqlalchemy.insert(shop.Order).values(id=number).returning(shop.Order.id))
+    elif way == "g":
+        g.connection.execute('INSERT INTO "order" VALUES (?)', [number])
+    else:
+        session.add(shop.Order(id=number))
+        if way == "flush":
+            session.flush()
+
+
+@pytest.mark.parametrize("way", ["add", "flush", "text", "returning", "g"])
+def test_a_failed_call_keeps_the_uncommitted_writes_of_acked_records(
+    broker, shop, tmp_path, caplog, way
+):
+    def handle(record):
+        if record.offset in {2, 3}:
+            raise RejectRecord("no funds")
+        write(shop, way, record.offset)
+
+    with closing(sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)) as g.connection:
+        assert run(broker, handle, 5) == [2, 3]
+        g.connection.commit()
+    shop.database.session.commit()
+    assert shop.stored() == [0, 1, 4]
+    assert caplog.text.count("was not rolled back") == 1
+
+
+def test_a_failed_call_keeps_the_callers_uncommitted_writes(broker, shop):
+    write(shop, "flush", 100)
+    assert run(broker, lambda record: 1 / record.offset, 2) == [0]
+    shop.database.session.commit()
+    assert shop.stored() == [100]
+
+
+@pytest.mark.parametrize(("commits", "stored"), [(True, [0, 2]), (False, [0, 1, 2])])
+def test_an_async_handler_is_rolled_back_by_the_same_rule(broker, shop, commits, stored):
+    async def handle(record):
+        write(shop, "flush", record.offset)
+        if record.offset == 1:
+            raise RejectRecord("no funds")
+        if commits:
+            shop.database.session.commit()
+
+    async def consume():
+        async with AsyncConsumer("t", bootstrap_servers=broker.address, group_id="g") as consumer:
+            await consumer.run(handle, until_end=True)
+
+    make_topic(broker.address, "t", records=3)
+    asyncio.run(consume())
+    shop.database.session.commit()
+    assert shop.stored() == stored
+
+
+def test_a_transaction_that_has_only_read_is_rolled_back(broker, shop):
+    def handle(record):
+        write(shop, "flush", record.offset)
+        assert record.offset != 1
+        shop.database.session.commit()
+        shop.database.session.execute(sqlalchemy.text('SELECT * FROM "order"')).all()
+
+    assert run(broker, handle, 3) == [1]
+    assert shop.stored() == [0, 2]
+
+
+def test_writes_that_a_failed_flush_has_lost_are_reported(broker, shop, caplog):
+    assert run(broker, lambda record: write(shop, "flush", max(1, record.offset)), 3) == [1]
+    shop.database.session.commit()
+    assert shop.stored() == [2]
+    assert "its uncommitted writes are lost" in caplog.text
 
 
 def test_a_single_thread_keeps_the_callers_objects_after_a_failure(broker, shop):
