@@ -8,6 +8,7 @@ import pytest
 
 from tests.fixtures.clients import make_topic
 from tests.fixtures.paths import ROOT
+from tests.fixtures.postgres import query
 from tests.fixtures.processes import environment
 
 FORMS = [("run", 4), ("run_batches", 1), ("async_run", 4), ("async_run_batches", 1)]
@@ -37,3 +38,33 @@ def test_a_connection_that_was_closed_while_idle_fails_no_call(postgres, broker,
 def test_a_failed_calls_transaction_is_discarded(postgres, broker):
     found = outcome(postgres, broker, "run", 1, "manual-transaction")
     assert found == {"stored": [0, 2, 3], "failures": [1, 1], "left_open": 0}
+
+
+COMMITS_LATE = """
+import sys
+from django.conf import settings
+from django.db import connection, transaction
+from ringlog.client import Consumer, RejectRecord
+from tests.fixtures.postgres import django_database
+
+settings.configure(DATABASES={"default": django_database(sys.argv[1]) | {"AUTOCOMMIT": False}})
+
+def book(record):
+    if record.offset == 1:
+        raise RejectRecord("no stock")
+    connection.cursor().execute("INSERT INTO booking VALUES (%s)", [record.offset])
+    if record.offset == 2:
+        transaction.commit()
+
+with Consumer("t", bootstrap_servers=sys.argv[2], group_id="g") as consumer:
+    consumer.run(book, until_end=True)
+"""
+
+
+def test_a_failed_call_keeps_the_transaction_if_the_settings_turn_autocommit_off(postgres, broker):
+    url = postgres.new_database()
+    query(url, "CREATE TABLE booking (id int)")
+    make_topic(broker.address, "t", records=3)
+    command = [sys.executable, "-c", COMMITS_LATE, url, broker.address]
+    subprocess.check_call(command, cwd=ROOT, env=environment())
+    assert query(url, "SELECT id FROM booking ORDER BY 1") == [0, 2]
