@@ -70,7 +70,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if page.file.name == "protocol":
         page.meta["search"] = {"exclude": True}
     text, heading, table = markdown.partition(RESULTS_HEADING)
-    table = table[table.find("\n|") :]  # the links replace the sentence that points to the site
+    table = table[table.find("\n<!--") :]  # the links replace the sentence that points to the site
     for module, name in _result_types(markdown):
         table = table.replace(f"`{name}`", f"[`{name}`][{MOVED.get(module, module)}.{name}]")
     return API_POINTER.sub(r"[\1][]", text) + heading + table

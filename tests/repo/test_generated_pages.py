@@ -5,7 +5,7 @@ import pytest
 from ringlog.tools.pages.catalogue import pages
 from tests.repo.source_tree import ROOT, assert_none
 
-PAGES = pages()
+PAGES = pages(ROOT)
 
 
 @pytest.mark.parametrize("name", PAGES)

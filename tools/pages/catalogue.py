@@ -1,5 +1,7 @@
 """The list of generated pages."""
 
+from pathlib import Path
+
 from ringlog.broker.config.topic import settings_table
 from ringlog.tools.pages.client_page import client_pages
 from ringlog.tools.pages.commands_page import commands_page
@@ -8,10 +10,11 @@ from ringlog.tools.pages.protocol_page import protocol_page
 from ringlog.tools.pages.settings_page import settings_page
 
 
-def pages() -> dict[str, str]:
+def pages(root: Path) -> dict[str, str]:
     """Return the text of each generated page, keyed by its path in the repository."""
+    clients = client_pages(root / "docs/reference")
     return {
-        **{f"docs/reference/{name}": text for name, text in client_pages().items()},
+        **{f"docs/reference/{name}": text for name, text in clients.items()},
         "docs/reference/commands.md": commands_page(),
         "docs/reference/kafka-names.md": kafka_names_page(),
         "docs/internals/protocol.md": protocol_page(),

@@ -23,7 +23,7 @@ from ringlog.tools.pages import client_page
 from tests.repo.source_tree import ROOT
 from tests.unit.client.scripted_broker import ScriptedBroker
 
-PAGES = client_page.client_pages()
+PAGES = client_page.client_pages(ROOT / "docs/reference")
 PAGE = "\n".join(PAGES.values())
 CLIENTS = ["Admin", "BatchProducer", "Consumer"]
 RESULT_MODULES = {
