@@ -9,6 +9,7 @@ from ringlog.client import Admin, AsyncAdmin, Consumer
 from ringlog.client.errors import (
     GroupNotEmpty,
     InvalidArgument,
+    RinglogError,
     UnknownGroup,
     UnknownPartition,
 )
@@ -105,3 +106,15 @@ def test_a_member_that_still_holds_a_record_reads_the_topic(broker, mode):
         consumer.subscribe("invoices")
         with pytest.raises(GroupNotEmpty):
             admin.delete_group("mail", topic="refunds")
+
+
+def test_a_dead_letter_that_is_not_written_yet_keeps_the_topic(broker):
+    read_both(broker.address)
+    fill(broker.address, "refunds", 1)
+    with Admin(broker.address, request_timeout_ms=2_000) as admin:
+        admin.alter_topic("refunds.mail.dlq", {"cleanup.policy": "compact"})  # needs keys
+        with worker(broker.address, "refunds") as consumer:
+            consumer.reject(read(consumer, bool)[0], "no")
+        with pytest.raises(RinglogError, match="still being dead-lettered"):
+            admin.delete_group("mail", topic="refunds")
+        assert offsets(admin) == {"invoices": 2, "refunds": 2}
