@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from _typeshed import TraceFunction
 
 TIMEOUT_S = 30
+STEP_WITH_NEW_CLIENTS = 11 if sys.platform == "win32" else 1
+"""In Wine, a new client for each interruption point would take minutes, so only some are tested."""
 _PREFIXES = ("CALL", "RESUME", "JUMP_BACKWARD", "POP_JUMP_BACKWARD", "BUILD", "MAKE", "GET_ITER")
 _IS_INTERRUPTIBLE = [name.startswith(_PREFIXES) for name in dis.opname]
 
@@ -27,15 +29,16 @@ def interrupt_everywhere(
     handler: Callable[[], object],
     *,
     begin: Callable[[], object] = bool,
+    step: int = 1,
 ) -> int:
-    """Run `begin()` and `call()` repeatedly, injecting `handler()` one point later each time.
+    """Run `begin()` and `call()` repeatedly, injecting `handler()` `step` points later each time.
 
     `call` may propagate an exception from `handler`, such as KeyboardInterrupt, but no other.
 
     Returns:
         The number of interruption points.
     """
-    for number in itertools.count():
+    for number in itertools.count(0, step):
         begin()
         one = _Interruption(call, handler, number)
         thread = threading.Thread(target=one.run, daemon=True)

@@ -3,6 +3,7 @@
 Use it only to test a client's networking. It does not implement the real broker's logic.
 """
 
+import sys
 import threading
 from collections.abc import Callable
 
@@ -52,6 +53,11 @@ response.
 """
 
 RECORDS_PER_FETCH = 100
+CONNECT_MS = 2_000 if sys.platform == "win32" else 300
+"""A timeout that is short enough to wait out, and long enough for a new client to connect.
+
+In Wine, each call on a socket is a round trip to Wine's server process.
+"""
 
 
 class ScriptedBroker:

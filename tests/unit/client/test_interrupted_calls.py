@@ -11,7 +11,7 @@ import pytest
 
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import ClientClosed
-from tests.unit.client.interruptions import interrupt_everywhere
+from tests.unit.client.interruptions import STEP_WITH_NEW_CLIENTS, interrupt_everywhere
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 
@@ -98,7 +98,9 @@ def test_first_send_can_be_interrupted_anywhere(bench: Bench) -> None:
         bench.producer.close()
         bench.renew()
 
-    interrupt_everywhere(bench.send, lambda: send_and_wait(bench), begin=begin)
+    interrupt_everywhere(
+        bench.send, lambda: send_and_wait(bench), begin=begin, step=STEP_WITH_NEW_CLIENTS
+    )
     bench.producer.close()
     bench.check()
 
@@ -117,6 +119,8 @@ def test_signal_handler_can_close_the_producer_anywhere(bench: Bench) -> None:
         except ClientClosed:
             return
 
-    interrupt_everywhere(call, lambda: bench.producer.close(20), begin=begin)
+    interrupt_everywhere(
+        call, lambda: bench.producer.close(20), begin=begin, step=STEP_WITH_NEW_CLIENTS
+    )
     bench.producer.close()
     bench.check()

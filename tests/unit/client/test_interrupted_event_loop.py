@@ -22,7 +22,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.batch import check_batch
 from tests.fixtures.waiting import collect_garbage
-from tests.unit.client.scripted_broker import ScriptedBroker
+from tests.unit.client.scripted_broker import CONNECT_MS, ScriptedBroker
 from tests.unit.client.test_ctrl_c_anywhere import interrupt_at
 
 STEP = 29
@@ -102,7 +102,9 @@ def test_producer_stores_every_record_once_and_in_order(
 ) -> None:
     with SequenceBroker() as broker:
         for place in itertools.count(0, STEP):
-            producer = AsyncBatchProducer(broker.address, batch_size=2, connect_timeout_ms=300)
+            producer = AsyncBatchProducer(
+                broker.address, batch_size=2, connect_timeout_ms=CONNECT_MS
+            )
             sent: dict[bytes, AsyncDelivery] = {}
             if is_warm:
                 finish(loop, send(producer, sent))
@@ -136,7 +138,7 @@ def test_consumer_continues_or_reports_why_it_closed(
                 "t",
                 bootstrap_servers=broker.address,
                 auto_offset_reset="earliest",
-                connect_timeout_ms=300,
+                connect_timeout_ms=CONNECT_MS,
             )
             was_cut = interrupt_task_at(place, loop, read(consumer))
             assert not consumer._condition.is_owned, place

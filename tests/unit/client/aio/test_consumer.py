@@ -24,7 +24,7 @@ from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.network.operations import Operation
 from ringlog.client.protocol.messages import ApiKey
 from tests.looped import looped
-from tests.unit.client.scripted_broker import ScriptedBroker
+from tests.unit.client.scripted_broker import CONNECT_MS, ScriptedBroker
 
 TIMEOUT_S = 20
 T, ZERO, ONE = TopicPartition("t", 0), TopicPartition("two", 0), TopicPartition("two", 1)
@@ -421,7 +421,7 @@ async def test_close_ends_all_waits_immediately(broker: ScriptedBroker) -> None:
 async def test_offset_lookup_times_out_and_leaves_no_state(
     broker: ScriptedBroker,
 ) -> None:
-    async with reading(broker, "t", request_timeout_ms=200) as consumer:
+    async with reading(broker, "t", request_timeout_ms=CONNECT_MS) as consumer:
         await consumer.position("t", 0)
         broker.script = lambda request, _: (
             "drop" if request.api_key == ApiKey.LIST_OFFSETS else None

@@ -66,7 +66,8 @@ async def test_calls_complete_without_a_thread_per_call() -> None:
         assert found.topics[0].name == "t"
         (await client.call(AtLeader("t", 0), ID)).expect(InitProducerIdResponse)
         before = set(threading.enumerate())
-        answers = await asyncio.gather(*(client.call(ANY_BROKER, ID) for _ in range(300)))
+        # With ANY_BROKER, a slow machine would send each call again after 250 ms.
+        answers = await asyncio.gather(*(client.call(AtLeader("t", 0), ID) for _ in range(300)))
         assert set(threading.enumerate()) == before
         ids = {response.expect(InitProducerIdResponse).producer_id for response in answers}
         assert len(ids) == 300

@@ -17,7 +17,7 @@ from ringlog.client.record import Record
 from tests.fixtures.waiting import collect_garbage
 from tests.looped import looped
 from tests.unit.client.group.consumer_world import FAR_S, World
-from tests.unit.client.interruptions import interrupt_everywhere
+from tests.unit.client.interruptions import STEP_WITH_NEW_CLIENTS, interrupt_everywhere
 
 ZERO = TopicPartition("t", 0)
 
@@ -212,5 +212,5 @@ def test_reentrant_close_does_not_wait_for_the_outer_close(world: World, kind: s
     def close() -> None:
         deserialized[0].close(600)
 
-    assert interrupt_everywhere(close, close, begin=begin) > 20
+    assert interrupt_everywhere(close, close, begin=begin, step=STEP_WITH_NEW_CLIENTS) > 20
     assert not world.coordinator.members

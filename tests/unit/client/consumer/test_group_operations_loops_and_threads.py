@@ -63,8 +63,13 @@ def test_run_abandoned_by_its_loop_ends_quietly(
     assert caplog.text.count("Task was destroyed") == 1, "the application's own"
 
 
-def test_non_coroutine_methods_can_be_called_from_another_thread(world: World) -> None:
+def test_non_coroutine_methods_can_be_called_from_another_thread(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """In debug mode the event loop rejects operations that are not thread-safe."""
+    # That mode also stats the source files of each callback's stack. In Wine, this takes so long
+    # that the member's session expires.
+    monkeypatch.setattr("linecache.checkcache", lambda _name=None: None)
 
     async def main() -> None:
         async with member(world) as consumer:

@@ -25,7 +25,7 @@ from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey, ListOffsetsResponse, ListOffsetsResult
 from tests.fixtures.interrupts import seconds_to_interrupt
-from tests.unit.client.scripted_broker import ScriptedBroker
+from tests.unit.client.scripted_broker import CONNECT_MS, ScriptedBroker
 
 FAR_S = 20
 ZERO, ONE = TopicPartition("two", 0), TopicPartition("two", 1)
@@ -149,8 +149,9 @@ def test_unresolved_position_times_out(broker: ScriptedBroker) -> None:
         return Busy("full") if request.api_key == ApiKey.LIST_OFFSETS else None
 
     broker.script = busy
-    with pytest.raises(DeadlineExceeded, match="position in t-0 is not known after 300 ms: full"):
-        reading(broker, "t", request_timeout_ms=300)
+    unknown = f"position in t-0 is not known after {CONNECT_MS} ms: full"
+    with pytest.raises(DeadlineExceeded, match=unknown):
+        reading(broker, "t", request_timeout_ms=CONNECT_MS)
 
 
 # -- Reading ---------------------------------------------------------------------------------

@@ -133,9 +133,11 @@ def test_version_mismatch_is_reported_immediately() -> None:
     with ScriptedBroker({}) as broker:
         broker.apis[int(ApiKey.METADATA)] = (5, 6)
         broker.version = "7.0.0"
+        client = client_of(broker.address, bootstrap_timeout_ms=60_000)
         began = monotonic_ms()
-        error = error_of(broker.address)
-        assert monotonic_ms() - began < 400
+        error = client.call(ANY_BROKER, ID, timeout_ms=60_000).error
+        assert monotonic_ms() - began < 30_000, "it waited for a timeout"
+        client.close(5)
     assert isinstance(error, UnsupportedVersion)
     assert "7.0.0" in error.cause
 

@@ -275,6 +275,7 @@ def test_flush_counts_pending_deliveries_and_close_aborts_them(
     broker.script = silent
     producer = BatchProducer(broker.address)
     deliveries = [producer.send("t", b"x") for _ in range(3)]
+    until(lambda: ApiKey.PRODUCE in broker.seen)
     with pytest.raises(DeadlineExceeded, match="3 deliveries are still pending"):
         producer.flush(0.05)
     with caplog.at_level(logging.WARNING, "ringlog.client"), pytest.raises(DeadlineExceeded):
