@@ -5,7 +5,7 @@ import re
 IDS = (
     r"127\.0\.0\.1:\d+",
     r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b",
-    r"\b(?=\w*\d)(?=\w*[a-f])[0-9a-f]{8,}\b",  # keys, and the ids of plans and members
+    r"\b[0-9a-f]{8,}\b",  # keys, and the ids of plans and members
     r"\d+(?= /tmp/demo/)|(?<=\[)\d+(?=\] [A-Z])",  # process ids
 )
 TIMES = (
@@ -16,7 +16,9 @@ TIMES = (
     r"(?<=\d )\d+\.\d(?=$|\n)",  # a lag in seconds
     r"\d+\.\d+\.\d+(?:\.dev\d+)?(?![\d.])",  # versions
 )
-VARYING = re.compile(f"({'|'.join(IDS + TIMES)})")
+ID = "|".join(IDS)
+TIME = "|".join(TIMES)
+VARYING = re.compile(f"({ID})|(?:{TIME})")
 BORDERS = re.compile(r"[\u2500-\u257f]")
 OMITTED = "..."
 
@@ -35,11 +37,11 @@ def match(shown, printed):
         if line == OMITTED:
             pattern += r"(?:.*\n)*?"
             continue
-        pieces = VARYING.split(line)
-        examples += pieces[1::2]
-        pattern += VARYING.pattern.join(map(re.escape, pieces[::2])) + "\n"
+        pieces = VARYING.split(line)  # every second piece is an id, or None for a time
+        pattern += re.escape(pieces[0])
+        for example, text in zip(pieces[1::2], pieces[2::2], strict=True):
+            pattern += (f"({ID})" if example else f"(?:{TIME})") + re.escape(text)
+        pattern += "\n"
+        examples += filter(None, pieces[1::2])
     found = re.fullmatch(pattern, "".join(f"{line}\n" for line in lines_of(printed)))
-    if found is None:
-        return None
-    pairs = zip(examples, found.groups(), strict=True)
-    return {old: new for old, new in pairs if not re.fullmatch("|".join(TIMES), old)}
+    return None if found is None else dict(zip(examples, found.groups(), strict=True))
