@@ -4,6 +4,7 @@ import pytest
 import zmq
 
 from ringlog.broker.config.endpoint import parse_endpoint
+from ringlog.broker.runtime.process_limits import ARENAS, TRIM_THRESHOLD_BYTES
 from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol import framing
 from ringlog.client.protocol import messages as m
@@ -72,10 +73,12 @@ def test_responses_to_a_slow_client_are_bounded_and_in_order(
 def test_responses_to_disconnected_clients_are_freed(broker_process: CliBroker) -> None:
     fill(broker_process, "vanished")
     before_bytes = usage_of(broker_process.pid).rss_bytes
-    for _ in range(5):
+    for _ in range(10):  # together they are sent ten times OUTBOUND_BYTES
         with dealer(
             parse_endpoint(broker_process.address, listener=False), RCVHWM=1, RCVBUF=4096
         ) as gone:
             send_fetches(gone, "vanished")
             assert gone.poll(60_000)
-    until(lambda: usage_of(broker_process.pid).rss_bytes - before_bytes < 2 * OUTBOUND_BYTES)
+    kept_by_malloc = ARENAS * TRIM_THRESHOLD_BYTES
+    limit_bytes = before_bytes + kept_by_malloc + OUTBOUND_BYTES
+    until(lambda: usage_of(broker_process.pid).rss_bytes < limit_bytes)
