@@ -3,6 +3,7 @@
 import io
 import json
 import random
+from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pyarrow as pa
@@ -161,7 +162,7 @@ def csv_export(parser, passes, layout):
         )
     )
     out = io.BytesIO()
-    export = export_formats.Export(consumer, SimpleNamespace(), parser, layout)
+    export = export_formats.Export(consumer, SimpleNamespace(), parser, layout, print, nullcontext)
     try:
         result = export_formats.write_csv(export, out)
     except RinglogError as error:

@@ -95,7 +95,7 @@ def test_a_file_that_appears_meanwhile_is_not_replaced(site, monkeypatch):
 
 def test_parquet_is_written_in_row_groups_with_progress(site, monkeypatch):
     monkeypatch.setattr(export_formats, "ROW_GROUP_BYTES", 1)
-    monkeypatch.setattr(export_formats, "PROGRESS_LINE_S", 0)
+    monkeypatch.setattr("ringlog.tools.cli.records.export.PROGRESS_LINE_S", 0)
     site.send({"n": n} for n in range(5_000))
     path = site.export("a.parquet")
     assert parquet.read_metadata(path).num_row_groups >= 3

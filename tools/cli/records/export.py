@@ -1,7 +1,9 @@
 """`ringlog export`: write an exact replay of a topic to a file, or keep a Delta table of it."""
 
-from collections.abc import Callable
-from contextlib import suppress
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -27,7 +29,7 @@ from ringlog.tools.cli.options import (
     require_extra,
     time_ms,
 )
-from ringlog.tools.cli.output import counted, say
+from ringlog.tools.cli.output import bar_on_demand, counted, say
 from ringlog.tools.cli.records.export_files import COMPRESSORS, STANDARD_OUTPUT, opened
 from ringlog.tools.cli.records.export_folder import folder_warning
 from ringlog.tools.cli.records.export_formats import WRITERS, Export, Layout
@@ -37,6 +39,7 @@ from ringlog.tools.launch.signals import interruptible
 if TYPE_CHECKING:
     from ringlog.services.delta.exporter import Options as TableOptions
 
+PROGRESS_LINE_S = 10.0
 BUFFER_BYTES = 16 << 20
 TIMEOUT_MS = 30_000
 BAD_VALUE_HINT = (
@@ -222,11 +225,28 @@ def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser
     )
     layout = Layout(options.metadata, options.raw, options.schema, options.keep_formulas)
     with opened(options.place, overwrite=options.overwrite) as out:
-        count = WRITERS[form](Export(consumer, replay, parser, layout), out)
+        export = Export(consumer, replay, parser, layout, say, partial(_progress, replay))
+        count = WRITERS[form](export, out)
     is_file = options.place != STANDARD_OUTPUT
     if is_file and (warning := folder_warning(Path(options.place), form, options.topic)):
         say(f"warning: {warning}")
     return count
+
+
+@contextmanager
+def _progress(replay: Replay, text: str) -> Iterator[None]:
+    """Show the progress of one pass: a bar on a terminal, and otherwise an occasional line."""
+    due_s = time.monotonic() + PROGRESS_LINE_S
+
+    def print_line(done: int, total: int) -> None:
+        nonlocal due_s
+        if time.monotonic() >= due_s:
+            due_s = time.monotonic() + PROGRESS_LINE_S
+            say(f"{text}: {done:,} of {total:,} offsets")
+
+    with bar_on_demand(text) as update:
+        replay.on_progress = update if sys.stderr.isatty() else print_line
+        yield
 
 
 def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:

@@ -22,7 +22,7 @@ from ringlog.client import Admin, Consumer
 from ringlog.storage.records.compression import zstd
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.records import input_files, lines
+from ringlog.tools.cli.records import lines
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.unit.tools.cli.records import test_formats
 
@@ -280,7 +280,7 @@ def test_the_printed_command_resumes_after_a_signal(shell):
 
 
 def test_progress_without_a_terminal(shell, monkeypatch):
-    monkeypatch.setattr(input_files, "PROGRESS_INTERVAL_S", 0)
+    monkeypatch.setattr("ringlog.tools.cli.records.progress.PROGRESS_INTERVAL_S", 0)
     table = saved("table", parquet([{"n": 1}]))
     assert "(100%), 2 records so far" in shell.produce(b"a\n", table)
     assert shell.produce(b"a\n", table, "--quiet") == ""

@@ -1,0 +1,82 @@
+"""What `ringlog produce` says about its inputs: their progress, and how to resume."""
+
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+import click
+from click.core import ParameterSource
+
+from ringlog.storage import shell
+from ringlog.tools.cli.output import bar, counted, escape_text, say
+from ringlog.tools.cli.records.input_files import STDIN, InputFiles, ignore
+
+PROGRESS_INTERVAL_S = 10
+
+
+@contextmanager
+def progress(
+    inputs: InputFiles, sent: Callable[[], int], *, quiet: bool
+) -> Iterator[Callable[[int], object]]:
+    """Yield the callback for `inputs.read`. It moves a bar on a terminal, or prints lines."""
+    total = None if None in inputs.sizes else sum(filter(None, inputs.sizes))
+    is_watched = sys.stderr.isatty()
+    is_typed = STDIN in inputs.paths and sys.stdin.isatty()
+    if quiet or is_typed or (total is None and not is_watched):  # a pipe may never end
+        yield ignore
+    elif total is not None and is_watched:
+        with bar("sending", total) as advance:
+            yield advance
+    else:
+        yield _ProgressLines(total, sent).advance
+
+
+def resume_advice(inputs: InputFiles) -> Callable[[int], str]:
+    """Return a function that says how to continue after a number of records."""
+    before, after = map(shell.join, _command_around_skip(inputs.arguments))
+    # `say` escapes control characters, which would change the command.
+    is_repeatable = STDIN not in inputs.paths and None not in inputs.sizes
+    is_printable = escape_text(before + after) == before + after
+    if not (is_repeatable and is_printable):
+        return "to resume, send the same input with --skip {}".format
+    return lambda skip: f"to resume, run: {before} --skip {skip} {after}".rstrip()
+
+
+class _ProgressLines:
+    def __init__(self, total_bytes: int | None, sent: Callable[[], int]) -> None:
+        self._total_bytes = total_bytes
+        self._sent = sent
+        self._read_bytes = 0
+        self._due_s = time.monotonic() + PROGRESS_INTERVAL_S
+
+    def advance(self, size_bytes: int) -> None:
+        self._read_bytes += size_bytes
+        if time.monotonic() >= self._due_s:
+            self._due_s = time.monotonic() + PROGRESS_INTERVAL_S
+            share = f" ({self._read_bytes / self._total_bytes:.0%})" if self._total_bytes else ""
+            records = counted(self._sent(), "record")
+            say(f"read {self._read_bytes / 1e6:,.0f} MB{share}, {records} so far")
+
+
+def _command_around_skip(paths: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the words of the running command that go before `--skip N`, and those after it."""
+    context = click.get_current_context()
+    values = {**context.params, "credentials": os.environ.get("RINGLOG_CREDENTIALS")}
+    files = [f"./{path}" if path.startswith("-") else path for path in paths]
+    topic = context.params["topic"]
+    words: list[str] = []
+    for option in context.command.params:
+        name = option.name or ""
+        is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
+        if isinstance(option, click.Option) and is_given and name not in {"skip", "paths"}:
+            for value in values[name] if option.multiple else [values[name]]:
+                words += [option.opts[0]] if option.is_flag else [option.opts[0], str(value)]
+    # The variable may have been set for this command alone, and the default is another cluster.
+    servers = os.environ.get("RINGLOG_BOOTSTRAP_SERVERS")
+    if servers and values["bootstrap_servers"] is None:
+        words += ["-b", servers]
+    if topic.startswith("-"):
+        return ["ringlog", "produce", *words], ["--", topic, *files]
+    return ["ringlog", "produce", topic, *files, *words], []
