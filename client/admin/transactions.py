@@ -4,7 +4,7 @@ from typing import Self
 
 import msgspec
 
-from ringlog.client.admin.access import AccessCalls
+from ringlog.client.admin.calls import Calls
 from ringlog.client.errors import UnknownTopic, UnknownTransaction
 from ringlog.client.network.operations import SendRequests, Steps
 from ringlog.client.network.requests import AtLeader
@@ -44,7 +44,7 @@ class TransactionInfo(msgspec.Struct, frozen=True):
         )
 
 
-class TransactionCalls(AccessCalls):
+class TransactionCalls(Calls):
     """The transaction operations of `AdminCalls`."""
 
     def list_transactions(self, *, include_finished: bool = False) -> Steps[list[TransactionInfo]]:
