@@ -16,13 +16,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.shards import MAX_KAFKA_ID_BYTES, is_kafka_group_id
-from ringlog.broker.groups.state.commands import (
-    NATIVE,
-    Command,
-    GroupAltered,
-    GroupMade,
-    Settled,
-)
+from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered, GroupMade, Settled
 from ringlog.broker.groups.state.group import Group, finished_in
 from ringlog.broker.groups.state.settings import Settings, altered
 from ringlog.broker.runtime.interface import Reply
@@ -128,7 +122,7 @@ def prune_groups(
         if (group := context.groups.get(group_id)) is None:
             continue
         names = {*group.first_seen, *group.topic_names()} & topics.keys()
-        heartbeats = coordinator.for_kafka(group_id).heartbeats
+        heartbeats = coordinator.handlers_of(group_id).heartbeats
         if group.is_mirrored and group.membership.protocol == NATIVE:
             for member_id in list(group.membership.members):  # left over from before a switch
                 heartbeats.remove_member(member_id)
@@ -152,7 +146,7 @@ def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -
     for row in _known_rows(context, request):
         if _is_idle_with(context, row):
             continue
-        heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
+        heartbeats = coordinator.handlers_of(row.group_id, create=True).heartbeats
         group = heartbeats.group
         if group.membership.protocol == NATIVE:
             # They are left over from before a switch, and would delay the switch back.
@@ -203,7 +197,7 @@ def load_group(
         context.check_writable(row.group_id, context.groups.get(row.group_id), topics)
         if request.only_checks and context.groups.get(row.group_id) is None:
             continue
-        heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
+        heartbeats = coordinator.handlers_of(row.group_id, create=True).heartbeats
         group = heartbeats.group
         if row.group_id not in checked and any(map(heartbeats.restore_hold.is_read, topics)):
             raise GroupNotEmpty(

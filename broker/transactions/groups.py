@@ -65,7 +65,7 @@ class GroupHolds:
                 raise UnknownMember(f"group {group_id!r} does not exist", hint="join again")
             context.check_writable(group_id, group)
             if not context.is_dropped:  # otherwise the wait below fails
-                self._coordinator.for_kafka(group_id).acks.hold(request, number)
+                self._coordinator.handlers_of(group_id).acks.hold(request, number)
                 self.watch(group_id)
         finally:
             await self._calls.until(context.log.confirm)
@@ -79,7 +79,7 @@ class GroupHolds:
 
     def _end(self, group_id: str, producer_id: int, number: int, *, commits: bool) -> None:
         if (producer_id, number) in self._transactions_in(group_id):
-            acks = self._coordinator.for_kafka(group_id).acks
+            acks = self._coordinator.handlers_of(group_id).acks
             acks.end_holds(producer_id, number, commits=commits)
 
     def _transactions_in(self, group_id: str) -> set[tuple[int, int]]:

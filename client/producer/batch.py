@@ -38,7 +38,7 @@ from ringlog.client.network.requests import Request
 from ringlog.client.producer.callback_watch import CallbackWatch
 from ringlog.client.producer.serializers import Headers
 from ringlog.client.runtime.future import Completion
-from ringlog.client.runtime.steps import Steps, Wait
+from ringlog.client.runtime.steps import SocketSteps, Wait
 from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import EncodedRecords, encode_body, record_size_bound
@@ -121,7 +121,9 @@ class Owner(Protocol):
     def expedite(self, batch: "Batch") -> None:
         """Send `batch` without lingering, because a caller is waiting for it."""
 
-    def send_now(self, batch: "Batch", timeout: float | None, wait: Wait | None) -> Steps[None]:
+    def send_now(
+        self, batch: "Batch", timeout: float | None, wait: Wait | None
+    ) -> SocketSteps[None]:
         """Let the waiting caller send `batch` if that is possible, within `timeout` seconds."""
 
 

@@ -54,7 +54,7 @@ from ringlog.client.protocol.messages import (
     ProduceResponse,
 )
 from ringlog.client.runtime.backoff import Backoff
-from ringlog.client.runtime.steps import Steps, Wait
+from ringlog.client.runtime.steps import SocketSteps, Wait
 
 if TYPE_CHECKING:
     from ringlog.client.producer.lone_sender import LoneSender
@@ -140,7 +140,7 @@ class ProducerAgent:
         """Notify the sender of a new batch."""
         self._client.post(partial(self._register, batch))
 
-    def send_now(self, batch: Batch, timeout: float | None, wait: Wait | None) -> Steps[None]:
+    def send_now(self, batch: Batch, timeout: float | None, wait: Wait | None) -> SocketSteps[None]:
         """Let the caller send `batch` if it can take the short path."""
         if self.lone is not None:
             if wait is not None:

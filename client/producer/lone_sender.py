@@ -52,7 +52,7 @@ from ringlog.client.protocol.messages import (
     ProduceResponse,
 )
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.client.runtime.steps import Steps, Wait
+from ringlog.client.runtime.steps import SocketSteps, Wait
 from ringlog.storage.records.codec import EncodedRecords, encode_body, seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
 
@@ -110,7 +110,7 @@ class LoneSender:
 
     def send_record(
         self, topic: Topic, partition: int, record: Record, timeout_ms: float, wait: Wait | None
-    ) -> Steps[Batch | None]:
+    ) -> SocketSteps[Batch | None]:
         """Return the record's batch, which may not be done yet, or None if it was not accepted."""
         is_alone = not self._accumulator.live
         if wait is not None:
@@ -121,7 +121,7 @@ class LoneSender:
         yield from self._hold_and_send(batch, timeout_ms, record, wait)
         return batch if batch.is_taken else None
 
-    def send_batch(self, batch: Batch, timeout_ms: float, wait: Wait | None) -> Steps[None]:
+    def send_batch(self, batch: Batch, timeout_ms: float, wait: Wait | None) -> SocketSteps[None]:
         """Try to complete a batch of the accumulator. If it is not done then, wait as usual."""
         is_alone = not batch.is_taken and len(self._accumulator.live) == 1 and batch.claimed() == 1
         if wait is not None:
@@ -141,7 +141,7 @@ class LoneSender:
 
     def _hold_and_send(
         self, batch: Batch, timeout_ms: float, new: Record | None, wait: Wait | None
-    ) -> Steps[None]:
+    ) -> SocketSteps[None]:
         """`new` is the record of a batch that the accumulator does not count yet."""
         accumulator = self._accumulator
         thread_id = threading.get_ident()
@@ -182,7 +182,7 @@ class LoneSender:
 
     def _send(
         self, batch: Batch, timeout_ms: float, wait: Wait | None, *, may_connect: bool
-    ) -> Steps[None]:
+    ) -> SocketSteps[None]:
         timeout_ms = int(min(timeout_ms, TIMEOUT_MS, self._agent.config.delivery_timeout_ms / 2))
         if timeout_ms < MIN_TIMEOUT_MS or (queue := self._settled_queue(batch)) is None:
             return

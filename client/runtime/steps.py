@@ -9,13 +9,13 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from typing import TypeVar
 
 T = TypeVar("T")
-Steps = Generator[object, None, T]
+SocketSteps = Generator[object, None, T]
 
 Wait = Callable[[Sequence[int], int], Awaitable[None]]
 """Suspends a task until one of the descriptors is readable, for at most some milliseconds."""
 
 
-def run_blocking(steps: Steps[T]) -> T:
+def run_blocking(steps: SocketSteps[T]) -> T:
     """Return the result of steps that have no `Wait`, and therefore never yield."""
     try:
         next(steps)
@@ -25,6 +25,6 @@ def run_blocking(steps: Steps[T]) -> T:
 
 
 @types.coroutine
-def run_in_task(steps: Steps[T]) -> Steps[T]:
+def run_in_task(steps: SocketSteps[T]) -> SocketSteps[T]:
     """Make steps that have a `Wait` awaitable."""
     return (yield from steps)

@@ -96,7 +96,7 @@ def _listed(coordinator: GroupCoordinator, group_id: str) -> kafka.ListedGroup:
     group_type, kind = _types_of(group)
     if not group.membership:
         return kafka.ListedGroup(group_id, kind, Phase.EMPTY, group_type)
-    heartbeats = coordinator.for_kafka(group_id).heartbeats
+    heartbeats = coordinator.handlers_of(group_id).heartbeats
     if group_type == SHARE:
         return kafka.ListedGroup(group_id, kind, Phase.STABLE, SHARE)
     if group_type == CONSUMER:
@@ -130,7 +130,7 @@ async def describe_groups(
 def _described(
     call: Call, coordinator: GroupCoordinator, group_id: str
 ) -> kafka.DescribeGroupsResponseDescribedGroup:
-    context, heartbeats = coordinator.context, coordinator.for_kafka(group_id).heartbeats
+    context, heartbeats = coordinator.context, coordinator.handlers_of(group_id).heartbeats
     membership, state = heartbeats.group.membership, _classic_state(context, heartbeats)
     names, assignor, rows = _topic_names(call, context), "", []
     for member_id, member in membership.members.items():
@@ -210,7 +210,7 @@ def _consumer_group(
     call: Call, coordinator: GroupCoordinator, group_id: str
 ) -> kafka.ConsumerGroupDescribeResponseDescribedGroup:
     heartbeats, names = (
-        coordinator.for_kafka(group_id).heartbeats,
+        coordinator.handlers_of(group_id).heartbeats,
         _topic_names(call, coordinator.context),
     )
     members = heartbeats.group.membership.members

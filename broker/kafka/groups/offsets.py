@@ -145,7 +145,7 @@ async def _hold(
     if is_member:
         handlers = handlers_for_member(coordinator, group_id)
     else:
-        handlers = coordinator.for_kafka(group_id, create=True)
+        handlers = coordinator.handlers_of(group_id, create=True)
     context, group = coordinator.context, handlers.heartbeats.group
     keys = [(row.topic_uuid, row.partition) for row in rows]
 
@@ -240,7 +240,7 @@ async def _commit(
 ) -> _Results:
     context, group_id = coordinator.context, request.group_id
     if request.generation_id_or_member_epoch < 0:
-        handlers = coordinator.for_kafka(group_id, create=True)
+        handlers = coordinator.handlers_of(group_id, create=True)
     else:
         handlers = handlers_for_member(coordinator, group_id)
     group, keys = handlers.heartbeats.group, [(row.topic_uuid, row.partition) for row in rows]
@@ -378,7 +378,7 @@ async def offset_delete(
         unreadable = call.refused_topics(Operation.READ, (topic.name for topic in request.topics))
         context, group = (
             coordinator.context,
-            coordinator.for_kafka(request.group_id).heartbeats.group,
+            coordinator.handlers_of(request.group_id).heartbeats.group,
         )
         context.check_writable(request.group_id, group)
         kinds = {one.kafka.protocol_type for one in group.membership.members.values() if one.kafka}
