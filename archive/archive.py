@@ -21,12 +21,12 @@ from functools import partial
 from itertools import groupby, islice
 from typing import NamedTuple, TypeVar
 
+from ringlog.archive import formats
+from ringlog.archive.formats import Checkpoint, Span
+from ringlog.archive.packs import Extent, Pack, PackIndex, Part, decode_pack, read_index, read_parts
+from ringlog.archive.store_errors import BucketError
+from ringlog.archive.stores import PAGE_KEYS, ObjectStore
 from ringlog.client.errors import RinglogError
-from ringlog.copying import formats
-from ringlog.copying.formats import Checkpoint, Span
-from ringlog.copying.packs import Extent, Pack, PackIndex, Part, decode_pack, read_index, read_parts
-from ringlog.copying.store_errors import BucketError
-from ringlog.copying.stores import PAGE_KEYS, ObjectStore
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.types import Buffer
 

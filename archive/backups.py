@@ -6,19 +6,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
-from ringlog.copying.archive import Archive
-from ringlog.copying.formats import (
-    Checkpoint,
-    Span,
-    TopicBackup,
-    damaged_page,
-    missing,
-    time_of,
-)
-from ringlog.copying.missing import Coverage, Missing
-from ringlog.copying.packs import Pack
-from ringlog.copying.span_tree import SpanTree
-from ringlog.copying.target import ImportRefused
+from ringlog.archive.archive import Archive
+from ringlog.archive.formats import Checkpoint, Span, TopicBackup, damaged_page, missing, time_of
+from ringlog.archive.missing import Coverage, Missing
+from ringlog.archive.packs import Pack
+from ringlog.archive.span_tree import SpanTree
+from ringlog.archive.target import ImportRefused
 from ringlog.storage.errors import DamagedState
 
 READ_AHEAD = 3

@@ -8,10 +8,10 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 
-from ringlog.copying import formats
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.formats import Copy
-from ringlog.copying.lineage import is_named
+from ringlog.archive import formats
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.formats import Copy
+from ringlog.archive.lineage import is_named
 from ringlog.storage.errors import DamagedState
 
 _NAME = re.compile(r"([0-9]{12})(-spare)?")

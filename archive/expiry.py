@@ -10,11 +10,11 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import takewhile
 
-from ringlog.copying.archive import Archive, PackName, StoreFailed
-from ringlog.copying.formats import Checkpoint
-from ringlog.copying.history_expiry import HistoryId, expire_histories
-from ringlog.copying.span_tree import Inventory
-from ringlog.copying.stores import PAGE_KEYS
+from ringlog.archive.archive import Archive, PackName, StoreFailed
+from ringlog.archive.formats import Checkpoint
+from ringlog.archive.history_expiry import HistoryId, expire_histories
+from ringlog.archive.span_tree import Inventory
+from ringlog.archive.stores import PAGE_KEYS
 from ringlog.registry.history import HistoryRecord
 
 MAX_INTERVAL_MS = 86_400_000

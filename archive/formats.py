@@ -12,7 +12,7 @@
 A pack whose name has `-page` in it is a page of a long list of spans (`span_tree.py`).
 
 Each object begins with `RLBK`, the format, and a CRC-32C of its key and the rest. In a checkpoint
-the rest is compressed MessagePack. `copying/packs.py` describes the rest of a pack.
+the rest is compressed MessagePack. `archive/packs.py` describes the rest of a pack.
 
 Format 2 adds tails. Only a checkpoint that has one is written in it, because release 0.3.0 can
 safely ignore the other fields that it does not know. Format 3 is for a checkpoint with an ACL for

@@ -1,6 +1,6 @@
 """Compares the committed view of a log with its history in the object store."""
 
-from ringlog.copying.history_reader import PartitionHistory
+from ringlog.archive.history_reader import PartitionHistory
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.ranges import batches_from
 from ringlog.storage.types import Buffer

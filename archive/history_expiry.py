@@ -16,11 +16,11 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from ringlog.copying.archive import Archive
-from ringlog.copying.catalogues import Catalogues
-from ringlog.copying.formats import Checkpoint, Copy
-from ringlog.copying.lineage import is_named
-from ringlog.copying.span_tree import Inventory
+from ringlog.archive.archive import Archive
+from ringlog.archive.catalogues import Catalogues
+from ringlog.archive.formats import Checkpoint, Copy
+from ringlog.archive.lineage import is_named
+from ringlog.archive.span_tree import Inventory
 from ringlog.registry.history import HistoryRecord
 
 HistoryId = tuple[bytes, int]

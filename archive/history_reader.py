@@ -11,12 +11,12 @@ from functools import lru_cache
 from itertools import accumulate, takewhile
 from typing import NamedTuple
 
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.catalogues import Catalogues
-from ringlog.copying.formats import Copy, Span, damaged_page
-from ringlog.copying.lineage import checksum_of
-from ringlog.copying.packs import Extent, Part
-from ringlog.copying.span_tree import PageCache, SpanTree
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.catalogues import Catalogues
+from ringlog.archive.formats import Copy, Span, damaged_page
+from ringlog.archive.lineage import checksum_of
+from ringlog.archive.packs import Extent, Part
+from ringlog.archive.span_tree import PageCache, SpanTree
 from ringlog.registry.history import HistoryRecord
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.records.ranges import batches_from

@@ -6,8 +6,8 @@ The functions read only the pages in which a partition begins. They block, and r
 from collections import Counter
 from typing import NamedTuple
 
-from ringlog.copying.formats import Copy, Span
-from ringlog.copying.span_tree import SpanTree
+from ringlog.archive.formats import Copy, Span
+from ringlog.archive.span_tree import SpanTree
 
 
 class Retention(NamedTuple):

@@ -1,14 +1,14 @@
 """Searches by time in a history, with the results that the log would give for the same offsets.
 
 Spans and extents have their lowest and highest timestamps, so a search reads few batches. The
-functions block, and raise as `copying.history_reader` describes.
+functions block, and raise as `archive.history_reader` describes.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 
-from ringlog.copying.formats import Share, Span
-from ringlog.copying.history_reader import PartitionHistory
-from ringlog.copying.packs import Extent
+from ringlog.archive.formats import Share, Span
+from ringlog.archive.history_reader import PartitionHistory
+from ringlog.archive.packs import Extent
 from ringlog.storage.errors import TooLarge
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import decode_records

@@ -8,7 +8,7 @@ import hashlib
 
 from msgspec.structs import replace
 
-from ringlog.copying.formats import Branch, Copy
+from ringlog.archive.formats import Branch, Copy
 from ringlog.registry.history import HistoryRecord
 
 MAX_BRANCHES = 32

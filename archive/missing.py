@@ -8,8 +8,8 @@ exactly what the damaged ones held, even if nothing is left of their pack.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ringlog.copying.formats import TopicBackup, time_of
-from ringlog.copying.packs import Extent, Pack
+from ringlog.archive.formats import TopicBackup, time_of
+from ringlog.archive.packs import Extent, Pack
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.records.batch import read_header
 

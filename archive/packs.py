@@ -1,6 +1,6 @@
 """The format of a pack, and what can still be read from a damaged one.
 
-After the header that every object has (`copying/formats.py`), a pack holds:
+After the header that every object has (`archive/formats.py`), a pack holds:
 
     u32       the size of the index
     index     a MessagePack list of extents
@@ -23,7 +23,7 @@ import msgspec
 from crc32c import crc32c
 from msgspec.structs import astuple, replace
 
-from ringlog.copying import formats
+from ringlog.archive import formats
 from ringlog.storage.errors import CorruptBatch, DamagedState, TooLarge
 from ringlog.storage.records.batch import KEEP_GIL, MAGIC, BatchHeader, check_batch, iter_batches
 from ringlog.storage.records.runs import iter_runs

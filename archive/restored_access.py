@@ -10,14 +10,12 @@ from functools import partial
 
 from msgspec.structs import astuple
 
-from ringlog.client.errors import (
-    UserExists,
-)
+from ringlog.archive.target import TIMEOUT_MS, Target
+from ringlog.client.errors import UserExists
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.chunking import chunk_slices
-from ringlog.copying.target import TIMEOUT_MS, Target
 from ringlog.registry.access import AccessState, Operation, Resource, Rule
 
 Waiting = Mapping[Resource, tuple[set[str], set[str]]]

@@ -5,12 +5,12 @@ from contextlib import suppress
 
 import msgspec
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.backups import read_packs, spans_of, verify_packs
+from ringlog.archive.formats import TopicBackup
+from ringlog.archive.target import ImportRefused, Target
 from ringlog.client.errors import NotAuthorized, UnknownTopic
 from ringlog.client.protocol.owned_topics import SCHEMAS, owner_of
-from ringlog.copying.archive import Archive
-from ringlog.copying.backups import read_packs, spans_of, verify_packs
-from ringlog.copying.formats import TopicBackup
-from ringlog.copying.target import ImportRefused, Target
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import decode_records
 from ringlog.storage.types import Buffer

@@ -7,14 +7,14 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.backups import History
+from ringlog.archive.formats import Checkpoint, TopicBackup, time_of
+from ringlog.archive.stores import open_store
+from ringlog.archive.target import ImportRefused, Target
 from ringlog.client.protocol.ancestors import SAVED_OFFSETS
 from ringlog.client.protocol.mirror import RESTORE_ORIGIN
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEMAS, Ownership, owner_of
-from ringlog.copying.archive import Archive
-from ringlog.copying.backups import History
-from ringlog.copying.formats import Checkpoint, TopicBackup, time_of
-from ringlog.copying.stores import open_store
-from ringlog.copying.target import ImportRefused, Target
 from ringlog.registry.history import is_tiered
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.shell import shell_command

@@ -6,9 +6,9 @@ including the first one of a list that release 0.6.0 wrote, therefore leaves onl
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 
-from ringlog.copying.archive import StoreFailed
-from ringlog.copying.formats import PAGE_MARK, Page, PartitionCopy, Share, Span, encode_page
-from ringlog.copying.span_tree import SpanTree, may_list
+from ringlog.archive.archive import StoreFailed
+from ringlog.archive.formats import PAGE_MARK, Page, PartitionCopy, Share, Span, encode_page
+from ringlog.archive.span_tree import SpanTree, may_list
 from ringlog.storage.errors import DamagedState
 
 PAGE_ENTRIES = 16

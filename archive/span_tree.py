@@ -15,8 +15,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from ringlog.copying.archive import Archive
-from ringlog.copying.formats import PAGE_MARK, Checkpoint, Span, decode_page
+from ringlog.archive.archive import Archive
+from ringlog.archive.formats import PAGE_MARK, Checkpoint, Span, decode_page
 from ringlog.storage.errors import DamagedState
 
 CACHED_SHARES = 80_000

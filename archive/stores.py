@@ -7,9 +7,9 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 from ringlog._extras import install_command
+from ringlog.archive.store_errors import CA_VARIABLE, as_os_error
+from ringlog.archive.store_url import URL_HINT, StoreUrl, parse_store_url
 from ringlog.client.runtime.config_error import ConfigError
-from ringlog.copying.store_errors import CA_VARIABLE, as_os_error
-from ringlog.copying.store_url import URL_HINT, StoreUrl, parse_store_url
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.cross_platform import read_certificate_file
 from ringlog.storage.fs.object_folder import CHUNK_BYTES, ObjectFolder

@@ -17,8 +17,8 @@ import msgspec
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
 from ringlog.client.producer.serializers import Headers, to_headers
 from ringlog.client.record import Record
-from ringlog.client.runtime.json_writer import SHARED_WRITER, JsonWriter
-from ringlog.client.runtime.typed_values import convert, json_decoder
+from ringlog.client.values.json_writer import SHARED_WRITER, JsonWriter
+from ringlog.client.values.typed_values import convert, json_decoder
 
 _SPEC_VERSION = "1.0"
 _REQUIRED = ("ce_specversion", "ce_id", "ce_source", "ce_type")

@@ -227,7 +227,7 @@ installation_stamp() {
 # the clone may also hold files that change during the copy, such as a running broker's data.
 pack_sources() {
     tar -C "$ROOT" --exclude=__pycache__ --exclude='*.so' -cf - pyproject.toml setup.cfg setup.py \
-        README.md LICENSE ringlog broker client copying registry replication services storage tools
+        README.md LICENSE ringlog archive broker client registry replication services storage tools
 }
 
 # Install from a copy of the sources, because pip writes build/ and egg-info next to them. The clone
@@ -285,7 +285,7 @@ export_cache_folders() {
     if [ ! -d "$ROOT/ringlog/storage" ]; then
         export MYPYPATH="$SCRATCH/linked"
         rm -rf "$MYPYPATH" && mkdir -p "$MYPYPATH/ringlog"
-        ln -s "$ROOT"/ringlog/{*.*,*/} "$ROOT"/{broker,client,copying,registry,replication,services,storage,tools} "$MYPYPATH/ringlog"
+        ln -s "$ROOT"/ringlog/{*.*,*/} "$ROOT"/{archive,broker,client,registry,replication,services,storage,tools} "$MYPYPATH/ringlog"
     fi
     own_directory "$SCRATCH/ruff" && export RUFF_CACHE_DIR="$SCRATCH/ruff"
     own_directory "$SCRATCH/pytest" && PYTEST_CACHE="$SCRATCH/pytest"

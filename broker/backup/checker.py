@@ -12,10 +12,10 @@ make another. The pass then stops at that object, and the cause is a problem unt
 import heapq
 from collections.abc import Callable, Iterator
 
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.formats import Checkpoint
+from ringlog.archive.span_tree import Inventory, listed_units
 from ringlog.broker.runtime.backup_state import BackupState, unit_of
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.formats import Checkpoint
-from ringlog.copying.span_tree import Inventory, listed_units
 from ringlog.storage.errors import DamagedState
 
 MIN_OBJECT_BYTES = 256 << 10

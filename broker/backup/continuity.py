@@ -11,9 +11,9 @@ from itertools import takewhile
 
 from msgspec.structs import replace
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.formats import Checkpoint
 from ringlog.client.errors import RinglogError
-from ringlog.copying.archive import Archive
-from ringlog.copying.formats import Checkpoint
 from ringlog.registry.backup_record import BackupRecord
 from ringlog.storage.errors import DamagedState
 

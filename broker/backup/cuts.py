@@ -1,6 +1,6 @@
 """Chooses the state that a checkpoint will hold: the groups' progress and the end of each log.
 
-Without transactions, it is enough to read progress before results (see `copying.consistency`). With
+Without transactions, it is enough to read progress before results (see `archive.consistency`). With
 them, the cut is read again while no transaction is committing. Each one then has its markers and
 its acks all inside the cut or all outside. `docs/internals/backup.md` shows the race.
 """

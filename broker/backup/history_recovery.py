@@ -16,15 +16,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
+from ringlog.archive import lineage
+from ringlog.archive.catalogues import Catalogues
+from ringlog.archive.formats import Copy, PartitionCopy, Share, Span
+from ringlog.archive.span_editor import SpanEditor
 from ringlog.broker.backup.clones import CLONE_PREFIX
 from ringlog.broker.backup.history_repair import Repair
 from ringlog.broker.backup.source import Bounds
 from ringlog.broker.backup.uploader import Writer
 from ringlog.client.errors import RinglogError
-from ringlog.copying import lineage
-from ringlog.copying.catalogues import Catalogues
-from ringlog.copying.formats import Copy, PartitionCopy, Share, Span
-from ringlog.copying.span_editor import SpanEditor
 from ringlog.registry.history import HistoryRecord
 
 

@@ -11,6 +11,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
+from ringlog.archive.catalogues import Catalogues
+from ringlog.archive.expiry import expiry_interval_ms
+from ringlog.archive.formats import Copy, PartitionCopy, Span
+from ringlog.archive.history_comparison import first_difference
+from ringlog.archive.history_reader import HistoryDamaged, HistoryReader, PartitionHistory
+from ringlog.archive.history_retention import deleted_bytes
+from ringlog.archive.packs import checked_extent
+from ringlog.archive.span_editor import SpanEditor
+from ringlog.archive.span_tree import may_list
 from ringlog.broker.backup.source import Bounds
 from ringlog.broker.backup.uploader import FETCH_BYTES, SpanWriter, Writer, batches_below
 from ringlog.broker.cluster.context import Context
@@ -18,15 +27,6 @@ from ringlog.broker.runtime.backup_state import unit_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.backup import HistoryLoss
 from ringlog.client.protocol.leader_epochs import GAP_EPOCH
-from ringlog.copying.catalogues import Catalogues
-from ringlog.copying.expiry import expiry_interval_ms
-from ringlog.copying.formats import Copy, PartitionCopy, Span
-from ringlog.copying.history_comparison import first_difference
-from ringlog.copying.history_reader import HistoryDamaged, HistoryReader, PartitionHistory
-from ringlog.copying.history_retention import deleted_bytes
-from ringlog.copying.packs import checked_extent
-from ringlog.copying.span_editor import SpanEditor
-from ringlog.copying.span_tree import may_list
 from ringlog.registry.history import HistoryRecord
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.errors import DamagedState

@@ -5,10 +5,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.formats import Share, Span
+from ringlog.archive.packs import Extent, encode_pack
 from ringlog.broker.backup.threads import Threads
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.formats import Share, Span
-from ringlog.copying.packs import Extent, encode_pack
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.records.ranges import oldest_of_all
 from ringlog.storage.types import Buffer

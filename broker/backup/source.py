@@ -4,6 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from ringlog.archive.consistency import Key
 from ringlog.client.errors import RinglogError, error_from
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
@@ -13,7 +14,6 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC
 from ringlog.client.protocol.mirror import ExportGroupsRequest, ExportGroupsResponse, GroupProgress
-from ringlog.copying.consistency import Key
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.types import Buffer
 

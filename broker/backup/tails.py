@@ -8,10 +8,10 @@ the next round reads these offsets again.
 
 from collections.abc import Callable, Mapping, Sequence
 
+from ringlog.archive.formats import Span, Tail
+from ringlog.archive.packs import checked_extent
 from ringlog.broker.backup.uploader import FETCH_BYTES, SpanWriter, Writer, batches_below
 from ringlog.client.errors import RinglogError
-from ringlog.copying.formats import Span, Tail
-from ringlog.copying.packs import checked_extent
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.markers import marker_batch

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Any
 
 from ringlog._defaults import as_default, is_default
+from ringlog.archive.store_url import URL_HINT, parse_store_url
 from ringlog.broker.config.endpoint import (
     Endpoint,
     ZooKeeperAddress,
@@ -31,7 +32,6 @@ from ringlog.broker.config.endpoint import (
 )
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.config_error import ConfigError as ConfigError
-from ringlog.copying.store_url import URL_HINT, parse_store_url
 from ringlog.registry.model import MAX_WEIGHT
 from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
 

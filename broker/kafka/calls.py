@@ -17,7 +17,7 @@ import msgspec
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.core import BrokerCore
-from ringlog.broker.handlers.topics import MAX_TIMEOUT_MS
+from ringlog.broker.handlers.admin.topics import MAX_TIMEOUT_MS
 from ringlog.broker.kafka import schema
 from ringlog.broker.kafka.codec import RequestHeader
 from ringlog.broker.network.dispatch import WRITING_APIS

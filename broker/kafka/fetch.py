@@ -18,7 +18,7 @@ from itertools import groupby
 
 from msgspec.structs import replace
 
-from ringlog.broker.handlers.fetch import MAX_PARTITIONS
+from ringlog.broker.handlers.fetching.fetch import MAX_PARTITIONS
 from ringlog.broker.kafka.calls import Call, Handlers
 from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, code_of
 from ringlog.broker.kafka.messages import core as kafka

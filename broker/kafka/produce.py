@@ -15,8 +15,8 @@ from typing import ClassVar, NamedTuple
 
 import msgspec
 
-from ringlog.broker.handlers.produce_admission import VALID_ACKS
-from ringlog.broker.handlers.produce_call import Batch, ProduceCall
+from ringlog.broker.handlers.producing.produce_admission import VALID_ACKS
+from ringlog.broker.handlers.producing.produce_call import Batch, ProduceCall
 from ringlog.broker.kafka import produce_codec
 from ringlog.broker.kafka.calls import (
     MAX_THROTTLE_MS,

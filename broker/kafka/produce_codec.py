@@ -8,7 +8,7 @@ import struct
 
 import msgspec
 
-from ringlog.broker.handlers.produce_call import NO_RESULT, Batch
+from ringlog.broker.handlers.producing.produce_call import NO_RESULT, Batch
 from ringlog.broker.kafka import codec
 from ringlog.client.protocol.messages import StampedResult
 

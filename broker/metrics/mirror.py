@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.core import BrokerCore
-from ringlog.broker.handlers.mirror import led_partitions
+from ringlog.broker.handlers.mirroring.mirror import led_partitions
 from ringlog.broker.metrics.catalogue import Sample
 
 

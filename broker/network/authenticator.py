@@ -17,7 +17,7 @@ from zmq.utils import z85
 from ringlog.broker.config.broker import ConfigError
 from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.keys import KeyRing
-from ringlog.client.network.zmq_transport import is_readable
+from ringlog.client.network.connections.zmq_transport import is_readable
 from ringlog.client.runtime.credentials import BROKER
 
 CLIENT, PEER = "client", "peer"

@@ -23,7 +23,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable
 
-from ringlog.client.network.traffic import PING_BYTES_PER_S
+from ringlog.client.network.connections.traffic import PING_BYTES_PER_S
 
 CONNECTIONS_PER_CHECK = 256
 """Maximum number of connections examined per check, round-robin. Each takes about 5 us."""

@@ -25,8 +25,8 @@ from ringlog.broker.network.reactor import ZERO_COPY_BYTES, Reactor, monitor_eve
 from ringlog.broker.peers.messages import MAX_MESSAGE_BYTES
 from ringlog.broker.runtime.timers import HeapTimer
 from ringlog.broker.security.keys import KeyRing
-from ringlog.client.network.probe import ip_of
-from ringlog.client.network.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE, send_copy
+from ringlog.client.network.connections.probe import ip_of
+from ringlog.client.network.connections.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE, send_copy
 from ringlog.storage.types import Buffer
 
 MISSED_HEARTBEATS = 2

@@ -43,7 +43,7 @@ from ringlog.broker.peers.link import LINGER_MS, MISSED_HEARTBEATS, PeerLink, se
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.broker.runtime.timers import HeapTimer
 from ringlog.broker.security.keys import KeyRing
-from ringlog.client.network.zmq_transport import SILENT_MS, is_readable
+from ringlog.client.network.connections.zmq_transport import SILENT_MS, is_readable
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.storage.types import Buffer

@@ -20,7 +20,7 @@ from ringlog.storage.log.write_job import JobKind
 from ringlog.storage.types import Buffer, TopicPartition
 
 if TYPE_CHECKING:
-    from ringlog.copying.stores import ObjectStore
+    from ringlog.archive.stores import ObjectStore
 
 T = TypeVar("T")
 J = TypeVar("J", bound="FlushJob")

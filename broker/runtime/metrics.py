@@ -26,7 +26,7 @@ _API_NAMES = {key.value: key.name.lower() for key in ApiKey}
 _ERROR_NAMES = {code.value: code.name.lower() for code in ErrorCode}
 _PROBE_ANSWERS = frozenset({ErrorCode.UNKNOWN_PARTITION, ErrorCode.UNKNOWN_TOPIC})
 """Clients notice new partitions by asking for the offset of one that should not exist, every few
-seconds (see `client.network.partition_watch`). These answers to ListOffsets are not errors."""
+seconds (see `routing.partition_watch`). These answers to ListOffsets are not errors."""
 
 
 class Durations:

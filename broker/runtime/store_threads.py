@@ -6,8 +6,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+from ringlog.archive.stores import ObjectStore
 from ringlog.broker.runtime.workers import Post
-from ringlog.copying.stores import ObjectStore
 
 T = TypeVar("T")
 

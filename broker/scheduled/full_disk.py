@@ -12,7 +12,7 @@ which followers accept batches.
 from collections.abc import Iterable
 from typing import Final
 
-from ringlog.broker.groups.dead_letter_writer import COUNTER_BITS
+from ringlog.broker.groups.dead_letters.writer import COUNTER_BITS
 from ringlog.broker.replicas.cleaner import Cleaner
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client.protocol.scheduled import ID

@@ -15,7 +15,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.groups.dead_letter_writer import COUNTER_BITS, MAX_PRODUCER_EPOCH, RANDOM_BITS
+from ringlog.broker.groups.dead_letters.writer import COUNTER_BITS, MAX_PRODUCER_EPOCH, RANDOM_BITS
 from ringlog.broker.scheduled.index import OUTBOX, Due
 from ringlog.client.errors import ProducerFenced, error_from
 from ringlog.client.network.requests import AtLeader, Response

@@ -4,14 +4,14 @@ import logging
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.history_reader import HistoryDamaged, HistoryReader, PartitionHistory
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client.errors import BrokerError, OffsetNotAvailable, PartitionDamaged, RinglogError
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import MAX_CAUSE, BackupRequest, accept_hint
 from ringlog.client.protocol.struct import Message
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.history_reader import HistoryDamaged, HistoryReader, PartitionHistory
 from ringlog.storage.errors import StorageError
 
 T = TypeVar("T")

@@ -16,13 +16,13 @@ from functools import partial
 from itertools import islice
 from typing import NamedTuple
 
+from ringlog.archive.history_reader import PartitionHistory, Place, part_with
+from ringlog.archive.packs import Part
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.tiering.access import HistoryAccess, unavailable
 from ringlog.client.errors import BrokerError, ErrorInfo, own_copy
-from ringlog.copying.history_reader import PartitionHistory, Place, part_with
-from ringlog.copying.packs import Part
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.log.read import ReadResult
 from ringlog.storage.records.ranges import batches_from, through

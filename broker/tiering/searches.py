@@ -5,12 +5,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
+from ringlog.archive.history_reader import PartitionHistory
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.coroutines import Pending
 from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.broker.tiering.access import HistoryAccess
 from ringlog.broker.tiering.reads import slow_store
-from ringlog.copying.history_reader import PartitionHistory
 
 T = TypeVar("T")
 
@@ -39,7 +39,7 @@ class HistorySearches:
         """Set by the searches' threads."""
 
     def run(self, partition: Partition, job: Callable[[PartitionHistory], T]) -> Pending[T]:
-        """Queue a function of `copying.history_search`. Awaiting it can raise BrokerError."""
+        """Queue a function of `archive.history_search`. Awaiting it can raise BrokerError."""
         if len(self._queued) >= MAX_QUEUED:
             raise slow_store(partition)
         search = _Search(partition, job, Pending())

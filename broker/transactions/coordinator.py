@@ -34,7 +34,7 @@ from ringlog.client.errors import (
     TransactionAborted,
     UnknownTransaction,
 )
-from ringlog.client.network.standby import FIRST_EPOCH
+from ringlog.client.network.routing.standby import FIRST_EPOCH
 from ringlog.client.protocol import transactions as wire
 from ringlog.client.protocol.groups import GROUP_PARTITIONS
 from ringlog.client.protocol.transactions import (

@@ -1,11 +1,11 @@
-"""The short path of `client.producer.lone_sender`, taken by an asyncio task."""
+"""The short path of `client.producer.sending.lone_sender`, taken by an asyncio task."""
 
 import math
 
 from ringlog.client.aio.waiting import LoopWaiter, wait_until_readable
-from ringlog.client.producer.accumulator import Record, Topic
+from ringlog.client.producer.batching.accumulator import Record, Topic
 from ringlog.client.producer.delivery import Delivery
-from ringlog.client.producer.io_driver import ProducerAgent
+from ringlog.client.producer.sending.io_driver import ProducerAgent
 from ringlog.client.producer.serializers import HeadersLike
 from ringlog.client.producer.sync import BatchProducer
 from ringlog.client.runtime import forks

@@ -9,9 +9,9 @@ from msgspec import structs
 
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.lookups import Lookups
-from ringlog.client.consumer.parts import ConsumerParts
 from ringlog.client.consumer.positions import Positions
 from ringlog.client.consumer.topic_watcher import Topics, matching
+from ringlog.client.consumer.wiring import ConsumerParts
 from ringlog.client.errors import (
     GroupNotEmpty,
     GroupSettingsDiffer,
@@ -22,7 +22,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.fetch.fetcher import RESETS
 from ringlog.client.fetch.io_driver import Callback
-from ringlog.client.group.rebalance_listener import Callbacks
+from ringlog.client.group.joining.rebalance_listener import Callbacks
 from ringlog.client.network.operations import Operation, RunCallback, is_interruption, send_request
 from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.protocol.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse

@@ -28,7 +28,7 @@ from ringlog.client.consumer.iterations import LOOP_EXITED
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.ack_timeout import latest_deadline_ms
+from ringlog.client.group.acks.ack_timeout import latest_deadline_ms
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import MAX_ATTEMPTS

@@ -2,8 +2,8 @@
 
 from collections import Counter
 
-from ringlog.client.consumer.parts import ConsumerParts
 from ringlog.client.consumer.positions import Positions
+from ringlog.client.consumer.wiring import ConsumerParts
 from ringlog.client.fetch.health import health_of
 from ringlog.client.fetch.partition_state import NO_OFFSET
 from ringlog.client.group.health import health_in_group, range_fetch_states

@@ -1,7 +1,7 @@
 """Notice new topics that match a subscribed pattern, and their new partitions.
 
 The watcher requests metadata every `WATCH_MS`. It is idle for a subscription by name. New
-partitions are then assigned by the coordinator, or noticed by `client.network.partition_watch`.
+partitions are then assigned by the coordinator, or noticed by `routing.partition_watch`.
 """
 
 import logging

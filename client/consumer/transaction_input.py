@@ -13,10 +13,10 @@ from operator import itemgetter
 
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group, all_groups
-from ringlog.client.consumer.scheduler import handling
+from ringlog.client.consumer.handlers.scheduler import handling
 from ringlog.client.errors import InvalidArgument, TransactionAborted
-from ringlog.client.group.aborts import Abort, Place, Suspects
-from ringlog.client.group.in_flight_blocks import OPEN, OPEN_RUNS, Block
+from ringlog.client.group.acks.in_flight_blocks import OPEN, OPEN_RUNS, Block
+from ringlog.client.group.redelivery.aborted_transactions import Abort, Place, Suspects
 from ringlog.client.network.engine import Driver, monotonic_ms
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.transactions import HeldRecords, HoldAcksRequest

@@ -1,6 +1,6 @@
 """The prefetched records that wait for a running handler with the same order key.
 
-This module keeps them in order and counts them by partition. `client.group.crowding` limits them.
+This module keeps them in order and counts them by partition. `client.group.busy_keys` limits them.
 Guarded by the consumer's lock.
 """
 

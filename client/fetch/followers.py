@@ -4,14 +4,14 @@ A follower supplies records and nothing else. Offsets are always looked up at th
 error, or an overdue response, the same fetch goes to the leader, whose answer decides. So a
 follower's view never moves a position, ends a replay or reports a loss.
 
-Based on KIP-392, except that the client chooses and the follower refuses (`broker.handlers.fetch`).
+Based on KIP-392, except that the client chooses and the follower refuses (`fetching.fetch`).
 """
 
 import logging
 from typing import NamedTuple
 
 from ringlog.client.fetch.partition_state import FetchState, FetchStatus
-from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")

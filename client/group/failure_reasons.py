@@ -8,7 +8,7 @@ import traceback
 
 from ringlog.client.decisions import RejectRecord, RetryLater
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.runtime import invalid_fields
+from ringlog.client.values import invalid_fields
 
 Reason = str | BaseException
 

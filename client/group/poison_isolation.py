@@ -23,8 +23,8 @@ until their acknowledgements are stored.
 
 from collections.abc import Collection, Iterable, Mapping
 
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.assigned_partition import AssignedPartition
-from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.protocol.groups import END_ISOLATION, END_ISOLATION_BATCH, NO_OFFSET
 from ringlog.storage.types import TopicPartition
 

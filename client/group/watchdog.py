@@ -24,9 +24,9 @@ from ringlog.client.fetch.deserializing import (
     DeserializerMonitor,
 )
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.ack_timeout import postpone_timeouts
+from ringlog.client.group.acks.ack_timeout import postpone_timeouts
+from ringlog.client.group.joining.membership import Member
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.membership import Member
 from ringlog.client.group.processing_limits import limits_of
 from ringlog.client.protocol.groups import REJECT, Hanging, PartitionSet
 from ringlog.client.record import Record

@@ -57,7 +57,7 @@ def poll_function(descriptor: int) -> Callable[[int], list[tuple[int, int]]]:
 def socket_error_text(code: int) -> str:
     """Describe a socket's error code in lower case."""
     if code == errno.ECONNREFUSED:
-        return "connection refused"  # `client.network.pool` looks for these words
+        return "connection refused"  # `client.network.connections.pool` looks for these words
     if sys.platform == "win32" and code >= 10_000:  # `strerror` does not know Winsock's codes
         import ctypes
 

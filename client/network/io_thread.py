@@ -27,11 +27,15 @@ from functools import partial
 import zmq
 
 from ringlog.client.errors import InternalError, InvalidArgument, RinglogError
-from ringlog.client.network.connection import NO_THREAD
-from ringlog.client.network.direct_connection import (
-    DirectConnection,
-    connect_directly,
+from ringlog.client.network.connections.connection import NO_THREAD
+from ringlog.client.network.connections.direct_connection import DirectConnection, connect_directly
+from ringlog.client.network.connections.pool import no_broker_error
+from ringlog.client.network.connections.probe import (
+    ProbeState,
+    connect_failure_reason,
+    probe_address,
 )
+from ringlog.client.network.connections.zmq_transport import Transport
 from ringlog.client.network.engine import (
     Agent,
     Engine,
@@ -42,10 +46,7 @@ from ringlog.client.network.engine import (
     request_of,
 )
 from ringlog.client.network.poller import new_poller
-from ringlog.client.network.pool import no_broker_error
-from ringlog.client.network.probe import ProbeState, connect_failure_reason, probe_address
 from ringlog.client.network.requests import Request, Response, Route
-from ringlog.client.network.zmq_transport import Transport
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime import forks, signal_safe
 from ringlog.client.runtime.config import ClientConfig
@@ -214,7 +215,7 @@ class Client(Engine):
     def close(self, timeout: float | None = None) -> None:
         """Stop the I/O thread and fail all pending requests with ClientClosed. Idempotent."""
         error = closed_error()
-        # Atomic under the GIL (see `client.producer.batch`), like the matching check in `_run`.
+        # Atomic under the GIL (see `batching.batch`), like the matching check in `_run`.
         thread = self._thread
         if thread is None and self._failure is None:
             self._failure = error
@@ -289,7 +290,7 @@ class Client(Engine):
 
     def _run(self, wake_in: socket.socket, wake_out: socket.socket, begun: Completion) -> None:
         mine = threading.current_thread()
-        # This check and the assignments are atomic under the GIL (see `client.producer.batch`).
+        # This check and the assignments are atomic under the GIL (see `batching.batch`).
         if self._thread is None and self._failure is None:
             self._wake_in = wake_in
             self._wake_out = wake_out

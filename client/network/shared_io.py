@@ -21,11 +21,11 @@ from functools import partial
 from typing import cast
 
 from ringlog.client.errors import BrokerError, RinglogError
+from ringlog.client.network.connections.traffic import TransferState
 from ringlog.client.network.engine import Engine, closed_error
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.network_client import NetworkClient
 from ringlog.client.network.requests import Request, Response
-from ringlog.client.network.traffic import TransferState
 from ringlog.client.protocol.groups import FAILING, LEAVING, GroupHeartbeatRequest
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.future import Completion

@@ -24,10 +24,10 @@ from ringlog.client.errors import (
     RinglogError,
 )
 from ringlog.client.health import Health
-from ringlog.client.network.metadata import NO_LEADER, MetadataCache
 from ringlog.client.network.requests import LEADER_CHECK_MS
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import PartitionQueue
+from ringlog.client.network.routing.metadata import NO_LEADER, MetadataCache
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending.partition_queue import PartitionQueue
 
 _NO_PRODUCER_ID_HINT = "no broker has assigned a producer id; check `ringlog cluster status`"
 

@@ -11,7 +11,7 @@ from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER
 from ringlog.client.network.rights_hints import needing
-from ringlog.client.producer.accumulator import ANY_PARTITION, Record, Topic
+from ringlog.client.producer.batching.accumulator import ANY_PARTITION, Record, Topic
 from ringlog.client.producer.partitioners import NAMED_PARTITIONERS
 from ringlog.client.producer.send_path import SendPath
 from ringlog.client.producer.serializers import Headers, to_bytes

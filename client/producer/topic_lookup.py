@@ -24,7 +24,7 @@ from ringlog.client.errors import (
 from ringlog.client.health import Health
 from ringlog.client.network.engine import Host, monotonic_ms
 from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS, Request, Response
-from ringlog.client.producer.accumulator import Topic
+from ringlog.client.producer.batching.accumulator import Topic
 from ringlog.client.protocol.messages import MetadataRequest
 from ringlog.client.runtime.future import Completion
 

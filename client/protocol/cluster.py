@@ -1,7 +1,7 @@
 """Wire messages for cluster status, reassignment plans and registry recovery.
 
 The field order is the wire format. The sender limits the length of each list (see
-`broker.handlers.cluster`).
+`broker.handlers.admin.cluster`).
 """
 
 from ringlog.client.protocol.health import Problem

@@ -44,7 +44,7 @@ class _Writer:
     def enqueue(self, line: logging.LogRecord) -> None:
         if self._thread is None:
             thread = threading.Thread(target=self._run, name="ringlog-log", daemon=True)
-            # This check and assignment are atomic under the GIL (see `client.producer.batch`).
+            # This check and assignment are atomic under the GIL (see `batching.batch`).
             if self._thread is None:
                 self._thread = thread
                 try:

@@ -18,12 +18,12 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.runtime.json_writer import JsonWriter
 from ringlog.client.tables import arrow_rows
 from ringlog.client.tables.column_types import JSON_TEXT, as_list, check_extensions, refused_column
 from ringlog.client.tables.pandas_index import PandasIndex
 from ringlog.client.tables.pandas_objects import fits_arrow, to_arrow
 from ringlog.client.tables.slices import slices
+from ringlog.client.values.json_writer import JsonWriter
 
 log = logging.getLogger("ringlog.client")
 

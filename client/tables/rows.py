@@ -11,7 +11,7 @@ import msgspec
 
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, RinglogError
 from ringlog.client.record import Record
-from ringlog.client.runtime.typed_values import dump_other
+from ringlog.client.values.typed_values import dump_other
 
 log = logging.getLogger("ringlog.client")
 

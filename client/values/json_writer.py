@@ -18,16 +18,11 @@ from uuid import UUID
 
 import msgspec
 
-from ringlog.client.runtime.models import attributes_in_model, converter, spells_nan
-from ringlog.client.runtime.plain_values import ALWAYS_PLAIN, is_plain
-from ringlog.client.runtime.typed_values import own_decoder, to_builtins
-from ringlog.client.runtime.value_comparison import (
-    MAX_CLASSES,
-    ReadBack,
-    field_names,
-    fields_of,
-)
-from ringlog.client.runtime.value_types import is_pydantic
+from ringlog.client.values.models import attributes_in_model, converter, spells_nan
+from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
+from ringlog.client.values.typed_values import own_decoder, to_builtins
+from ringlog.client.values.value_comparison import MAX_CLASSES, ReadBack, field_names, fields_of
+from ringlog.client.values.value_types import is_pydantic
 
 _SCALARS = (bytes, date, datetime, time, timedelta, Decimal, UUID, msgspec.UnsetType)
 

@@ -12,8 +12,8 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any
 
-from ringlog.client.runtime import value_types as vt
-from ringlog.client.runtime.value_comparison import MAX_CLASSES, fields_of
+from ringlog.client.values import value_types as vt
+from ringlog.client.values.value_comparison import MAX_CLASSES, fields_of
 
 log = logging.getLogger("ringlog.client")
 

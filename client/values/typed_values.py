@@ -17,10 +17,10 @@ import msgspec
 import msgspec.inspect
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.runtime.invalid_fields import raise_if_several
-from ringlog.client.runtime.models import converter
-from ringlog.client.runtime.numpy_values import is_numpy_or_pandas, to_standard
-from ringlog.client.runtime.value_types import is_pydantic, names_pydantic, parts
+from ringlog.client.values.invalid_fields import raise_if_several
+from ringlog.client.values.models import converter
+from ringlog.client.values.numpy_values import is_numpy_or_pandas, to_standard
+from ringlog.client.values.value_types import is_pydantic, names_pydantic, parts
 
 Decode = Callable[[bytes | None], object]
 

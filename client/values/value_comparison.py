@@ -14,8 +14,8 @@ from uuid import UUID
 
 import msgspec
 
-from ringlog.client.runtime import value_types as vt
-from ringlog.client.runtime.numpy_values import is_numpy_or_pandas, to_standard
+from ringlog.client.values import value_types as vt
+from ringlog.client.values.numpy_values import is_numpy_or_pandas, to_standard
 
 MAX_CLASSES = 4096
 """How many classes are remembered. Some programs create a class for each value."""

@@ -11,11 +11,11 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from ringlog.client.runtime.models import attributes_in_model, converter, spells_nan
-from ringlog.client.runtime.plain_values import ALWAYS_PLAIN, is_plain
-from ringlog.client.runtime.typed_values import dump_other, json_decoder, load_model, to_builtins
-from ringlog.client.runtime.value_comparison import ReadBack, is_stand_in
-from ringlog.client.runtime.value_types import is_model_of, names_pydantic
+from ringlog.client.values.models import attributes_in_model, converter, spells_nan
+from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
+from ringlog.client.values.typed_values import dump_other, json_decoder, load_model, to_builtins
+from ringlog.client.values.value_comparison import ReadBack, is_stand_in
+from ringlog.client.values.value_types import is_model_of, names_pydantic
 from ringlog.pubsub.errors import SchemaError
 
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from ringlog.client import (
     SerializationFailed,
     TopicPartition,
 )
-from ringlog.client.consumer.transaction_wait import TransactionWait
+from ringlog.client.consumer.replays.transaction_wait import TransactionWait
 from ringlog.client.topic_identity import QueueIdentity
 from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.store import Entry, Row, Store

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from ringlog.client.runtime import value_types as vt
+from ringlog.client.values import value_types as vt
 from ringlog.schemas.encoding import JSON_TYPE, branch_for, scalar
 from ringlog.schemas.graph import Node, branches, document
 

@@ -16,8 +16,8 @@ import fastavro
 import msgspec
 from msgspec import inspect
 
-from ringlog.client.runtime import value_types as vt
-from ringlog.client.runtime.typed_values import to_builtins
+from ringlog.client.values import value_types as vt
+from ringlog.client.values.typed_values import to_builtins
 from ringlog.schemas.graph import NAMED, Node, branches, holder, names_of
 
 JSON_TYPE = "ringlog-json"

@@ -16,7 +16,7 @@ from fastavro import _read_py
 from fastavro.read import LOGICAL_READERS
 from msgspec import inspect
 
-from ringlog.client.runtime import value_types as vt
+from ringlog.client.values import value_types as vt
 from ringlog.schemas.derivation import (
     OMITTED_IF_NULL,
     SPARSE_TYPE,

@@ -13,7 +13,7 @@ from typing import Any
 import fastavro
 import msgspec
 
-from ringlog.client.runtime.value_types import describe
+from ringlog.client.values.value_types import describe
 from ringlog.schemas import graph, subjects
 from ringlog.schemas.derivation import Derivation
 from ringlog.schemas.encoding import datum

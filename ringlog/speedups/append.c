@@ -1,5 +1,5 @@
 /* The compiled form of `SendPath.try_append`: convert a record, choose its partition, and put it
- * into a free slot of an open batch. `client.producer.batch` explains slots.
+ * into a free slot of an open batch. `client.producer.batching.batch` explains slots.
  *
  * Until the slot is filled, nothing here runs Python code or allocates an object that the garbage
  * collector tracks. No other thread or signal handler can therefore run in between, and the

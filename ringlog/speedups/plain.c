@@ -1,4 +1,4 @@
-/* `is_plain` of client/runtime/plain_values.py, and the fast path of `send` that uses it.
+/* `is_plain` of client/values/plain_values.py, and the fast path of `send` that uses it.
  *
  * Reading an attribute can run Python code that changes the value, so the walk owns a reference
  * to each object that it is inside. Its functions return 1, 0, or -1 with an exception set. */

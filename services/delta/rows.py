@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from ringlog.client.consumer.tables.batches import RAW_SCHEMA, FieldTable
+from ringlog.client.consumer.replays.tables.batches import RAW_SCHEMA, FieldTable
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.tables.arrays import to_columns
 from ringlog.client.tables.rows import MAX_WARNINGS

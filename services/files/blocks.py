@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
 from ringlog.client.producer.bulk import Records
-from ringlog.tools.cli.json_records import Content
+from ringlog.services.files.json_records import Content
 
 PIECE_ROWS = 32
 """A block with an unusual row is tried again in pieces, so that few rows are parsed one by one."""

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import BinaryIO
 
 from ringlog.client.errors import InvalidArgument, RinglogError, reworded
-from ringlog.tools.cli.records.archives import DamagedArchive
-from ringlog.tools.cli.records.blocks import Rows
-from ringlog.tools.cli.records.folders import InputFile, field_folders, files_in, named_file
-from ringlog.tools.cli.records.input_formats import InputFormat
-from ringlog.tools.cli.records.lines import listed
+from ringlog.services.files.blocks import Rows
+from ringlog.services.files.folders import InputFile, field_folders, files_in, named_file
+from ringlog.services.files.formats.archives import DamagedArchive
+from ringlog.services.files.formats.input_formats import InputFormat
+from ringlog.services.files.formats.lines import listed
 
 STDIN = "-"
 

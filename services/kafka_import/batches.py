@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from ringlog.copying.target import Batch, Chunk, ImportRefused, Key
+from ringlog.archive.target import Batch, Chunk, ImportRefused, Key
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import (
     HEADER_SIZE,

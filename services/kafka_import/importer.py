@@ -9,14 +9,14 @@ from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
+from ringlog.archive.schemas import schema_ids
+from ringlog.archive.target import Chunk, ImportRefused, Key, Target, Topic
+from ringlog.archive.tiered_target import untiered_warning
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC
-from ringlog.copying.schemas import schema_ids
-from ringlog.copying.target import Chunk, ImportRefused, Key, Target, Topic
-from ringlog.copying.tiered_target import untiered_warning
 from ringlog.registry.history import ENABLE, is_tiered
-from ringlog.services.imports.kafka_settings import carry_over
-from ringlog.services.imports.kafka_source import (
+from ringlog.services.kafka_import.settings import carry_over
+from ringlog.services.kafka_import.source import (
     EARLIEST,
     FETCH_BYTES,
     LATEST,

@@ -5,7 +5,7 @@ from contextlib import contextmanager
 from graphlib import TopologicalSorter
 from typing import Any
 
-from ringlog.copying.target import ImportRefused
+from ringlog.archive.target import ImportRefused
 from ringlog.schemas import SchemaRefused, SchemaRegistry
 
 _DELETED = "deleted=true"

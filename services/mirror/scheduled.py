@@ -1,18 +1,18 @@
 """Keeps the copy of a companion topic from getting ahead of its target topic's copy.
 
 A companion's batch may say that a record has been delivered. If the standby had that batch but not
-the record, a failover would lose the record. This is rule 4 of `copying.consistency`.
+the record, a failover would lose the record. This is rule 4 of `archive.consistency`.
 The positions of import jobs are treated in the same way.
 """
 
 import threading
 
+from ringlog.archive.consistency import Needs, is_met
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.owned_topics import apparent_owner
-from ringlog.copying.consistency import Needs, is_met
 from ringlog.services.mirror.sites import SiteClient
 
 WAIT_MS = 5_000

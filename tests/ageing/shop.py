@@ -9,7 +9,7 @@ from random import Random
 from ringlog.client import Admin, BatchProducer, Consumer, TransactionAborted
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupRequest
-from ringlog.tools.cli.copying.backup_requests import ask, client_config
+from ringlog.tools.cli.copies.backup_requests import ask, client_config
 from tests.fixtures.waiting import until
 
 DAY_MS = 86_400_000

@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from ringlog.archive.selection import find_archive
 from ringlog.client import Admin, Consumer
-from ringlog.copying.selection import find_archive
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 
@@ -58,7 +58,7 @@ class Site:
 @pytest.fixture
 def site(tmp_path, capfd, monkeypatch):
     monkeypatch.setattr("ringlog.broker.backup.agent.PAUSE_S", 0.02)
-    monkeypatch.setattr("ringlog.copying.archive.RETRY_S", 0)
+    monkeypatch.setattr("ringlog.archive.archive.RETRY_S", 0)
     return Site(tmp_path, capfd)
 
 

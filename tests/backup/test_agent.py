@@ -5,11 +5,11 @@ import shutil
 
 import pytest
 
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.formats import Checkpoint
+from ringlog.archive.stores import open_store
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.client import Admin
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.formats import Checkpoint
-from ringlog.copying.stores import open_store
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work

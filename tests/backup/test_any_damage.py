@@ -6,11 +6,11 @@ import shutil
 
 import pytest
 
+from ringlog.archive.packs import decode_pack
+from ringlog.archive.selection import find_archive
+from ringlog.archive.stores import open_store
 from ringlog.broker.backup import uploader
 from ringlog.client import Admin, BatchProducer
-from ringlog.copying.packs import decode_pack
-from ringlog.copying.selection import find_archive
-from ringlog.copying.stores import open_store
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.tools.cli import main
 from tests.backup.conftest import contents

@@ -6,6 +6,9 @@ from contextlib import closing
 
 import pytest
 
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.selection import find_archive
+from ringlog.archive.store_errors import BucketError
 from ringlog.broker.backup.checker import MIN_OBJECT_BYTES, Checker
 from ringlog.broker.backup.rounds import Round
 from ringlog.broker.runtime.backup_state import BackupState, unit_of
@@ -15,9 +18,6 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.selection import find_archive
-from ringlog.copying.store_errors import BucketError
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.testing import LocalCluster
 from tests.backup.conftest import contents, flip

@@ -2,6 +2,9 @@
 
 import pytest
 
+from ringlog.archive.consistency import End, Requirements, is_met
+from ringlog.archive.formats import TopicBackup
+from ringlog.archive.progress import cut_off
 from ringlog.broker.backup.source import Source
 from ringlog.client import Admin
 from ringlog.client.errors import RinglogError
@@ -9,9 +12,6 @@ from ringlog.client.protocol.groups import GroupSettings, coordinator_partition
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE, dead_letter_owner
 from ringlog.client.protocol.scheduled import SUFFIX
-from ringlog.copying.consistency import End, Requirements, is_met
-from ringlog.copying.formats import TopicBackup
-from ringlog.copying.progress import cut_off
 from tests.backup import workloads
 from tests.backup.test_restore import work
 from tests.backup.workloads import between_reads, committed, next_checkpoint, unreadable, values

@@ -6,11 +6,11 @@ import re
 
 import pytest
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.packs import checked_extent, decode_pack, encode_pack
+from ringlog.archive.target import ImportRefused, Target
 from ringlog.broker.backup import uploader
 from ringlog.client import Admin, BatchProducer
-from ringlog.copying.archive import Archive
-from ringlog.copying.packs import checked_extent, decode_pack, encode_pack
-from ringlog.copying.target import ImportRefused, Target
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import encode_batch

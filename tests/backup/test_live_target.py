@@ -67,7 +67,7 @@ def test_a_running_consumer_continues_from_its_restored_progress(site, mode, is_
 
 
 def test_no_record_is_restored_while_a_classic_kafka_member_has_a_position(site, monkeypatch):
-    monkeypatch.setattr("ringlog.copying.target.READER_POLLS", 2)
+    monkeypatch.setattr("ringlog.archive.target.READER_POLLS", 2)
     address = f"{HOST}:{free_port()}"
     with site.source(kafka_listen=address) as source, Admin(source.address) as admin:
         make_topic(source.address, "t", 2)

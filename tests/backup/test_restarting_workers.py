@@ -19,7 +19,7 @@ from tests.fixtures.waiting import until
 
 KILLED_BEFORE_THE_PROGRESS = """
 import os, sys
-from ringlog.copying.restore import Restore
+from ringlog.archive.restore import Restore
 from ringlog.tools.cli import main
 
 Restore._finish = lambda *_: os._exit(9)

@@ -187,7 +187,7 @@ def test_a_record_that_was_redriven_for_one_group_stays_hidden_from_the_others(s
 
 
 def test_small_batches_come_back_if_the_target_takes_only_a_part_of_each_run(site, monkeypatch):
-    monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", 2)
+    monkeypatch.setattr("ringlog.broker.handlers.mirroring.mirror_append.MAX_APPEND_BATCHES", 2)
     with site.source() as source, site.target() as target, Admin(source.address) as admin:
         gaps.create(source.address, [[f"k{n}" if n % 3 else "same"] for n in range(60)])
         gaps.compact(source.address)

@@ -3,9 +3,9 @@
 import json
 import re
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.target import ImportRefused, Target
 from ringlog.client import Admin
-from ringlog.copying.archive import Archive
-from ringlog.copying.target import ImportRefused, Target
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work
 from tests.backup.workloads import committed

@@ -3,9 +3,9 @@
 import os
 import time
 
+from ringlog.archive.target import Batch, Chunk, Target, Topic
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.target import Batch, Chunk, Target, Topic
 from ringlog.storage.records.codec import encode_batch
 from tests.backup.conftest import contents
 from tests.fixtures.broker import InProcessBroker

@@ -12,9 +12,9 @@ import pyarrow as pa
 import pytest
 from obstore.exceptions import GenericError
 
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.store_errors import as_os_error
-from ringlog.copying.stores import open_store
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.store_errors import as_os_error
+from ringlog.archive.stores import open_store
 from ringlog.services.delta.table import Table, TableFailed
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.seaweedfs import KEYS
@@ -25,7 +25,7 @@ def environment(monkeypatch):
     for name, value in {**KEYS, "NO_PROXY": f"{HOST},localhost"}.items():
         monkeypatch.setenv(name, value)
     monkeypatch.delenv("AWS_CA_BUNDLE", raising=False)
-    monkeypatch.setattr("ringlog.copying.stores._RETRIES", 0)
+    monkeypatch.setattr("ringlog.archive.stores._RETRIES", 0)
 
 
 @contextmanager
@@ -129,7 +129,7 @@ def test_connections(site, monkeypatch):
     assert "refused the connection" in listing(site, f"http://{HOST}:{free_port()}")[1]
     with answering(200, "") as port:
         assert "TLS handshake failed" in listing(site, f"https://{HOST}:{port}")[1]
-    monkeypatch.setattr("ringlog.copying.stores._TIMEOUT", timedelta(milliseconds=100))
+    monkeypatch.setattr("ringlog.archive.stores._TIMEOUT", timedelta(milliseconds=100))
     with socket.create_server((HOST, 0)) as silent:
         assert "timed out" in listing(site, f"http://{HOST}:{silent.getsockname()[1]}")[1]
 

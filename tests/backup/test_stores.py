@@ -9,17 +9,17 @@ import threading
 
 import pytest
 
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.expiry import expire
+from ringlog.archive.formats import Checkpoint, Copy, Span, TopicBackup
+from ringlog.archive.stores import open_store
 from ringlog.broker.backup import uploader
 from ringlog.broker.backup.continuity import WrongStore, check_store
 from ringlog.client import Admin
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.expiry import expire
-from ringlog.copying.formats import Checkpoint, Copy, Span, TopicBackup
-from ringlog.copying.stores import open_store
 from ringlog.registry.backup_record import BackupRecord
 from ringlog.storage.portable import Place, place_of
 from ringlog.tools.bench.bucket import KEYS, Bucket
-from ringlog.tools.bench.scenarios.backup_expiry import expiry_requests
+from ringlog.tools.bench.scenarios.features.backup_expiry import expiry_requests
 from tests.backup.conftest import contents
 from tests.backup.workloads import ask, between_reads, next_checkpoint
 from tests.fixtures.clients import fill, make_topic
@@ -265,7 +265,7 @@ def test_a_write_that_met_a_conflicting_request_is_repeated(site, monkeypatch):
 
 @pytest.mark.parametrize("width", [1, 12])
 def test_expiry_keeps_what_the_remaining_checkpoints_need(site, monkeypatch, width):
-    monkeypatch.setattr("ringlog.copying.expiry.PAGE_KEYS", 1)
+    monkeypatch.setattr("ringlog.archive.expiry.PAGE_KEYS", 1)
     archive = Archive(open_store(site.url), "cluster")
     spans = {number: Span(f"{number:0{width}}-a", 0, packs=1) for number in range(1, 14)}
     for number, span in spans.items():

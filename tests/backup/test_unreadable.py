@@ -5,10 +5,10 @@ import random
 
 import pytest
 
+from ringlog.archive.archive import StoreFailed
+from ringlog.archive.selection import find_archive
 from ringlog.broker.backup import uploader
 from ringlog.client import Admin, BatchProducer
-from ringlog.copying.archive import StoreFailed
-from ringlog.copying.selection import find_archive
 from ringlog.tools.bench.bucket import KEYS, Bucket
 from tests.backup.conftest import contents, flip
 from tests.fixtures import gaps
@@ -29,7 +29,7 @@ def break_off(site, monkeypatch):
     """Make a backup, and return a function that shortens the server's answers for some paths."""
     for name, value in KEYS.items():
         monkeypatch.setenv(name, value)
-    monkeypatch.setattr("ringlog.copying.stores._RETRIES", 0)
+    monkeypatch.setattr("ringlog.archive.stores._RETRIES", 0)
     with Bucket(site.store) as bucket:
         site.url = bucket.url
         with site.source() as source:

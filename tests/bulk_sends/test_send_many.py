@@ -23,7 +23,7 @@ from ringlog.client import (
     InvalidTimestamp,
     SerializationFailed,
 )
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from tests.fixtures.clients import make_topic
 from tests.fixtures.waiting import until
 

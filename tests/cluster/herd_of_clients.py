@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 
 from ringlog.client import BatchProducer, Consumer, TopicPartition
 from ringlog.client.errors import RinglogError
-from ringlog.client.network.connection import ConnectionState
+from ringlog.client.network.connections.connection import ConnectionState
 
 SEND_INTERVAL_S = 0.02
 """The pause between two records of the process. Its producers take turns to send them."""

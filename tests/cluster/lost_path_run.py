@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from ringlog.client import Admin, BatchProducer, Consumer
-from ringlog.client.network.zmq_transport import LOST_PATH, SILENT
+from ringlog.client.network.connections.zmq_transport import LOST_PATH, SILENT
 from ringlog.tools.launch.broker_process import BrokerProcess
 from tests.cluster.network_lab import NetworkLab, run
 from tests.fixtures.waiting import until

@@ -92,7 +92,7 @@ def test_scale_multiplies_records_and_partitions_by_ten(bench):
 
 
 def test_compaction_shrinks_a_partition_at_two_sizes(bench, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.bench.scenarios.compaction.IDLE_SENDS", 10)
+    monkeypatch.setattr("ringlog.tools.bench.scenarios.features.compaction.IDLE_SENDS", 10)
     sizes = json.loads(bench("compaction", "--json", runs=()).out)["sizes"]
     assert [one["records"] for one in sizes] == [40, 400]
     for one in sizes:

@@ -253,7 +253,7 @@ def test_batches_are_built_within_topic_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Disable splitting, as is the case for a batch whose earlier attempt got no response.
-    monkeypatch.setattr("ringlog.client.producer.sender.split_batch", lambda *_: ())
+    monkeypatch.setattr("ringlog.client.producer.sending.sender.split_batch", lambda *_: ())
     with InProcessBroker(tmp_path) as broker:
         with Admin(broker.address) as admin:
             admin.create_topic("small", config={"max.message.bytes": 2_000})

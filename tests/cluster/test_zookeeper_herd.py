@@ -38,7 +38,7 @@ PEAK_RATE_PER_CLIENT = 16.0
 """The limit on metadata requests per client and second just after the failure.
 
 A client that is waiting for a leader polls every 50 to 100 ms for about the length of an election
-(see `client/network/metadata_refresh.py`). Its backoff then doubles up to 1 s. The backoff resets
+(see `routing/metadata_refresh.py`). Its backoff then doubles up to 1 s. The backoff resets
 when the metadata changes, for example when the broker is deregistered or the controller changes.
 """
 STEADY_RATE_PER_CLIENT = 2.0

@@ -17,9 +17,9 @@ import kombu
 from confluent_kafka import TopicPartition
 
 import ringlog.celery  # noqa: F401 registers the transport
+from ringlog.archive.target import Batch, Chunk, Target, Topic
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.target import Batch, Chunk, Target, Topic
 from ringlog.pubsub import dead_letter_topic, get_pubsub
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.launch.ports import HOST, free_port

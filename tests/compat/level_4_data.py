@@ -15,8 +15,8 @@ from pathlib import Path
 import kombu
 
 import ringlog.celery  # noqa: F401 registers the transport
+from ringlog.archive.selection import find_archive
 from ringlog.client import Admin, BatchProducer
-from ringlog.copying.selection import find_archive
 from ringlog.tools.cli import main
 from tests.backup.workloads import values
 from tests.compat import sample_data

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ringlog.copying.selection import find_archive
+from ringlog.archive.selection import find_archive
 from ringlog.tools.local_cluster import LocalCluster
 from tests.backup.conftest import contents
 from tests.backup.workloads import next_checkpoint

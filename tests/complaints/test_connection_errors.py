@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable
-from ringlog.client.network.connection import NO_RESPONSE
+from ringlog.client.network.connections.connection import NO_RESPONSE
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.clients import Clients, make_topic, read, send_until_acked
 from tests.fixtures.cutting_proxy import CuttingProxy

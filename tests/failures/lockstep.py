@@ -64,9 +64,11 @@ class _Semaphore(asyncio.Semaphore):
 
 def install(patch):
     threads = SimpleNamespace(Lock=threading.Lock, Thread=LockstepThread)
-    patch.setattr("ringlog.client.consumer.worker_threads.WakeUps", lambda: _Semaphore(0))
-    patch.setattr("ringlog.client.consumer.worker_threads.threading", threads)
-    patch.setattr("ringlog.client.consumer.worker_threads.time", SimpleNamespace(sleep=sleep))
+    patch.setattr("ringlog.client.consumer.handlers.worker_threads.WakeUps", lambda: _Semaphore(0))
+    patch.setattr("ringlog.client.consumer.handlers.worker_threads.threading", threads)
+    patch.setattr(
+        "ringlog.client.consumer.handlers.worker_threads.time", SimpleNamespace(sleep=sleep)
+    )
 
 
 class BlockingConsumer:

@@ -9,7 +9,7 @@ from ringlog.storage.integrity.verify import verify_partition
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Offset
-from ringlog.tools.cli.log_check import drop_oldest_advice
+from ringlog.tools.cli.diagnosis.log_check import drop_oldest_advice
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.unit.broker.core_bench import Bench, batch

@@ -10,7 +10,7 @@ from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.faults.brokers import Brokers, served
 from tests.unit.broker.core_bench import Bench, batch
-from tests.unit.broker.handlers.test_replica_recovery import force
+from tests.unit.broker.handlers.admin.test_replica_recovery import force
 
 FIRST = f"t-0/{segment_name(Offset(0))}"
 

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, TopicPartition
-from ringlog.client.consumer import poller, replay
+from ringlog.client.consumer import poller
+from ringlog.client.consumer.replays import replay
 from ringlog.client.errors import DeserializationFailed
 from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic
 from tests.looped import looped

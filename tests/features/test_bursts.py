@@ -8,9 +8,9 @@ import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, RinglogError, TopicPartition
 from ringlog.client.aio import worker_tasks
-from ringlog.client.consumer import bursts, worker_threads
+from ringlog.client.consumer.handlers import bursts, worker_threads
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.rebalance_listener import Notice
+from ringlog.client.group.joining.rebalance_listener import Notice
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ringlog.client import BatchProducer, RetryLater
-from ringlog.client.group.crowding import MAX_RANGES, SHORT_READ_AHEAD
+from ringlog.client.group.busy_keys import MAX_RANGES, SHORT_READ_AHEAD
 from ringlog.client.group.redelivery.schedule import MAX_DEFERRED
 from ringlog.tools.cli import main
 from tests.features.consumer_group import (

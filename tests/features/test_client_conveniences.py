@@ -13,7 +13,7 @@ from ringlog.client.errors import (
     SerializationFailed,
     TopicExists,
 )
-from ringlog.client.network import partition_watch
+from ringlog.client.network.routing import partition_watch
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.waiting import until
 

@@ -17,7 +17,7 @@ from ringlog.broker.runtime.interface import Reply
 from ringlog.client import Admin, AsyncAdmin, AsyncBatchProducer
 from ringlog.client.aio import io_loop as aio_dialling
 from ringlog.client.errors import InternalError, NoBrokerReachable
-from ringlog.client.network import probe as dialling
+from ringlog.client.network.connections import probe as dialling
 from ringlog.client.protocol.groups import GroupHeartbeatRequest
 from tests.features.consumer_group import TOPIC, broker_with_topic, member, read, wait_for_group
 from tests.unit.client.scripted_broker import ScriptedBroker

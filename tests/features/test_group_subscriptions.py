@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition, errors
+from ringlog.client.group.joining.membership import MemberState
 from ringlog.client.group.leases import INACTIVE_AFTER_MS, PERIOD_MS
-from ringlog.client.group.membership import MemberState
 from ringlog.client.network.engine import monotonic_ms
 from tests.features.consumer_group import (
     GROUP,

@@ -67,7 +67,7 @@ def test_every_second_dead_letter_is_redriven_once_through_kills(count, caplog):
 
 @pytest.mark.parametrize("limit", [2_048, 64])
 def test_a_broker_makes_as_many_copies_at_once_as_its_release_allows(tmp_path, monkeypatch, limit):
-    monkeypatch.setattr("ringlog.broker.handlers.redrive.BLOCK", limit)
+    monkeypatch.setattr("ringlog.broker.handlers.admin.redrive.BLOCK", limit)
     with SecuredBroker(tmp_path) as broker:
         monkeypatch.setenv("RINGLOG_CREDENTIALS", str(broker.admin_key))
         reject_numbers(broker.address, 300)

@@ -9,8 +9,8 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import BatchTooLarge, ClientForked, DeadlineExceeded, DeliveryUnknown
-from ringlog.client.network import direct_connection
-from ringlog.client.producer import lone_sender
+from ringlog.client.network.connections import direct_connection
+from ringlog.client.producer.sending import lone_sender
 from ringlog.storage.types import Quota
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 
 from ringlog.client import Admin, AsyncBatchProducer, Consumer, DeliveryUnknown
-from ringlog.client.network import direct_connection
-from ringlog.client.producer import lone_sender
+from ringlog.client.network.connections import direct_connection
+from ringlog.client.producer.sending import lone_sender
 from ringlog.pubsub import Closed, get_async_pubsub
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.cutting_proxy import CuttingProxy

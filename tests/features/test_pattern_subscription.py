@@ -16,7 +16,7 @@ either = pytest.mark.parametrize("group_id", [None, "billing"])
 @pytest.fixture(autouse=True)
 def _watch_often(monkeypatch):
     monkeypatch.setattr("ringlog.client.consumer.topic_watcher.WATCH_MS", 50)
-    monkeypatch.setattr("ringlog.client.network.partition_watch.INTERVAL_MS", 50)
+    monkeypatch.setattr("ringlog.client.network.routing.partition_watch.INTERVAL_MS", 50)
 
 
 def places(records):

@@ -18,7 +18,7 @@ from tests.fixtures.cutting_proxy import CuttingProxy
 
 @pytest.fixture
 def quick_heartbeats(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ringlog.client.network.zmq_transport.HEARTBEAT_MS", 100)
+    monkeypatch.setattr("ringlog.client.network.connections.zmq_transport.HEARTBEAT_MS", 100)
     monkeypatch.setattr("ringlog.client.network.engine.HEARTBEAT_MS", 100)
     monkeypatch.setattr("ringlog.client.network.engine.SILENT_MS", 400)
 

@@ -18,7 +18,7 @@ import pytest
 
 from ringlog.client import AsyncConsumer, BatchProducer, Consumer, JsonSerializer, Record
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
-from ringlog.client.runtime.typed_values import typed_deserializer
+from ringlog.client.values.typed_values import typed_deserializer
 from ringlog.envelope import Envelope
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic

@@ -11,8 +11,8 @@ import pytest
 
 from ringlog.client import AsyncConsumer, BatchProducer, DeserializationFailed
 from ringlog.client.consumer import record_decoder
-from ringlog.client.consumer.scheduler import HandlerScheduler, handling
-from ringlog.client.consumer.worker_threads import Workers
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, handling
+from ringlog.client.consumer.handlers.worker_threads import Workers
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 

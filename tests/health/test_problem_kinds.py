@@ -35,7 +35,7 @@ from tests.fixtures.clients import make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, batch
-from tests.unit.broker.handlers.test_cluster import describe
+from tests.unit.broker.handlers.admin.test_cluster import describe
 from tests.unit.broker.plans_bench import apply, four_brokers, plan
 from tests.unit.broker.replicated import Replicated
 
@@ -233,7 +233,7 @@ def kill_the_only_replica(_):
 
 @scenario("other")
 def have_more_problems_than_a_response_holds(stage):
-    stage.patch("ringlog.broker.handlers.cluster.MAX_PROBLEMS", 0)
+    stage.patch("ringlog.broker.handlers.admin.cluster.MAX_PROBLEMS", 0)
     yield from kill_the_only_replica(stage)
 
 

@@ -11,7 +11,7 @@ from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 from tests.metrics.scraping import scrape_when
-from tests.unit.broker.handlers.test_cluster import describe
+from tests.unit.broker.handlers.admin.test_cluster import describe
 from tests.unit.broker.replicated import Replicated
 
 

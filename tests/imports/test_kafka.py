@@ -9,7 +9,7 @@ import confluent_kafka
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
-from ringlog.services.imports.kafka_settings import SourceSetting, carry_over
+from ringlog.services.kafka_import.settings import SourceSetting, carry_over
 from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import PROGRAM
@@ -205,7 +205,7 @@ def test_a_source_with_tls_and_a_login_and_a_target_with_keys(tmp_path, run_impo
             source.address, credentials=key
         )
         file.write_text(file.read_text().replace("sasl.username=mover", "sasl.username=nobody"))
-        monkeypatch.setattr("ringlog.services.imports.kafka_connection.CONNECT_TIMEOUT_MS", 1_500)
+        monkeypatch.setattr("ringlog.services.kafka_import.connection.CONNECT_TIMEOUT_MS", 1_500)
         assert (
             "login in --source-config"
             in run_import(source.kafka, target.address, *options, strong)[2]

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from ringlog.copying.target import ImportRefused
-from ringlog.services.imports.kafka_batches import committed_chunk
+from ringlog.archive.target import ImportRefused
+from ringlog.services.kafka_import.batches import committed_chunk
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
     TRANSACTIONAL_FLAG,

@@ -2,12 +2,12 @@
 
 import pytest
 
+from ringlog.archive.target import Batch, Chunk, ImportRefused, Target, Topic
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.target import Batch, Chunk, ImportRefused, Target, Topic
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.mirror import Pair

@@ -12,8 +12,8 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.client.jobs.writer import JobWriter
-from ringlog.tools.cli.records.file_jobs.snapshots import snapshot_of
-from ringlog.tools.cli.records.folders import named_file
+from ringlog.services.files.folders import named_file
+from ringlog.services.files.jobs.snapshots import snapshot_of
 from tests.jobs.conftest import append
 
 LOG = Path("in/app.log")
@@ -135,7 +135,7 @@ def test_unchanged_and_renamed_files_are_not_read(target, monkeypatch):
     append("in/other.log", "2\n")
     target.job(append(LOG, "1\n").parent)
     move(LOG, "in/app.log.1")
-    monkeypatch.delattr("ringlog.tools.cli.records.input_formats.InputFormat.rows")
+    monkeypatch.delattr("ringlog.services.files.formats.input_formats.InputFormat.rows")
     assert "sent 0 records" in target.job("in")
 
 

@@ -13,7 +13,7 @@ from ringlog.storage.journal.replay import JournalReplay
 from ringlog.storage.journal.scan import scan_journal
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.raft_state import MAY_VOTE
-from ringlog.tools.simulator.cluster.durable_view import durable_state
+from ringlog.tools.simulator.cluster.checks.durable_view import durable_state
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.fixtures.seeds import seeds
 from tests.journal.benches import journaling, power_cut, values_of, write

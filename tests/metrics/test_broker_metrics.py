@@ -248,7 +248,7 @@ def test_series_limit_keeps_a_live_group_before_abandoned_ones(broker, listener,
 
 
 def test_looking_for_new_partitions_is_no_error(broker, listener, monkeypatch):
-    monkeypatch.setattr("ringlog.client.network.partition_watch.INTERVAL_MS", 20)
+    monkeypatch.setattr("ringlog.client.network.routing.partition_watch.INTERVAL_MS", 20)
     make_topic(broker.address, "orders")
     with BatchProducer(broker.address) as producer:
         producer.send("orders", b"x").result(WAIT_TIMEOUT_S)

@@ -97,7 +97,9 @@ def test_two_mirrors_and_restarts_leave_no_gap_or_duplicate(pair):
 @pytest.mark.parametrize("most_batches", [4_000, 4])
 def test_a_backlog_of_many_fetches_is_copied_whole(pair, monkeypatch, mirrors, most_batches):
     monkeypatch.setattr("ringlog.services.mirror.records.MAX_FETCH_BYTES", 3_000)
-    monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", most_batches)
+    monkeypatch.setattr(
+        "ringlog.broker.handlers.mirroring.mirror_append.MAX_APPEND_BATCHES", most_batches
+    )
     make_topic(pair.first.address, "orders", 0, 5)
     with BatchProducer(pair.first.address, batch_size=5) as producer:
         for number in range(1500):

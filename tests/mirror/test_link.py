@@ -30,7 +30,7 @@ def fill(site, topic, records, value_bytes, partitions=1, **settings):
 
 def test_batches_that_need_several_appends_are_fetched_once(pair, link, monkeypatch):
     monkeypatch.setattr("ringlog.services.mirror.records.MAX_APPEND_BATCHES", 7)
-    monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", 7)
+    monkeypatch.setattr("ringlog.broker.handlers.mirroring.mirror_append.MAX_APPEND_BATCHES", 7)
     make_topic(pair.first.address, "views")
     marks = fill(pair.first, "views", 100, 1000, batch_size=1)
     link.captured = bytearray()

@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from ringlog.archive.progress import rows_to_import
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.network.requests import AtLeader
@@ -15,7 +16,6 @@ from ringlog.client.protocol.mirror import (
     GroupProgress,
     ImportGroupsRequest,
 )
-from ringlog.copying.progress import rows_to_import
 from ringlog.services.mirror.status import differences_between
 from tests.fixtures.clients import make_topic
 from tests.fixtures.redrive_gaps import dead_letter, pending, redrive
@@ -86,7 +86,7 @@ def rows_for(standby, finished):
 
 
 def test_rows_in_any_order_give_the_progress_and_take_none_back(pair, monkeypatch):
-    monkeypatch.setattr("ringlog.copying.progress.MAX_SETTLED", 4)
+    monkeypatch.setattr("ringlog.archive.progress.MAX_SETTLED", 4)
     standby = Standby(pair)
     rng = random.Random(1)
     before = set()

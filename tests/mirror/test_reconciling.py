@@ -299,7 +299,7 @@ def test_status_names_a_setting_that_the_standby_is_too_old_for(pair, mirror_com
     gaps.create(pair.first.address, ["x"])
     pair.copy("t")
     pair.first.admin.alter_topic("t", {"max.compaction.lag.ms": "60000"})
-    monkeypatch.setattr("ringlog.broker.handlers.mirror.FEATURE_LEVEL", 2)
+    monkeypatch.setattr("ringlog.broker.handlers.mirroring.mirror.FEATURE_LEVEL", 2)
     code, found = status(mirror_command, pair.second)
     assert (code, found["topics"][0]["state"]) == (1, "refused")
     assert "max.compaction.lag.ms" in found["differences"][0]
@@ -309,7 +309,7 @@ def test_a_first_copy_below_the_horizon_is_not_taken_for_stale(pair, caplog):
     gaps.create(pair.first.address, ["xy", "a"])
     gaps.end_in_a_tombstone(pair.first.address)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", 1)
+        patch.setattr("ringlog.broker.handlers.mirroring.mirror_append.MAX_APPEND_BATCHES", 1)
         catch_up(pair.first.client, pair.second.client)
     assert pair.second.records("t") == pair.first.records("t")
     assert not lineage_of(pair.second.client.survey().topics["t"].config).copy.is_stale

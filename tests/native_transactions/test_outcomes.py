@@ -23,7 +23,7 @@ from ringlog.client import (
     TransactionAborted,
     UnsupportedVersion,
 )
-from ringlog.client.network.connection import Connection
+from ringlog.client.network.connections.connection import Connection
 from ringlog.client.protocol.api_keys import ApiKey
 from ringlog.client.protocol.transactions import EndTransactionRequest
 from ringlog.tools.launch.ports import HOST, free_port

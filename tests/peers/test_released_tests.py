@@ -4,6 +4,7 @@ The API snapshots notice a changed signature. These tests notice changed behavio
 """
 
 import os
+import re
 import subprocess
 import sys
 import tomllib
@@ -12,6 +13,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from ringlog._moved import MOVED as FORWARDED
 from tests.compat.test_mixed_versions import COMMITS
 from tests.fixtures.paths import ROOT
 from tests.fixtures.tiers import is_listed
@@ -70,16 +72,53 @@ MAY_FAIL = tomllib.loads(Path(__file__).with_name("released_tests.toml").read_te
 RELEASE = os.environ.get("TEST_RELEASE", list(COMMITS)[-1])
 
 
+def moved_modules():
+    """Return the current name of each private module that has moved since the release."""
+    options = ("-M30%", "-l0", "--name-status", "--diff-filter=R", COMMITS[RELEASE])
+    lines = subprocess.check_output(
+        ["git", "diff", *options, "*.py", ":!tests"], cwd=ROOT, text=True
+    )
+    renames = (map(module_name, line.split()[1:]) for line in lines.splitlines())
+    return {old: new for old, new in renames if old not in FORWARDED}
+
+
+def module_name(path):
+    name = path.removeprefix("ringlog/").removesuffix(".py").removesuffix("/__init__")
+    return "ringlog." + name.replace("/", ".")
+
+
+def with_moved_modules(text, moved):
+    """Rewrite `a.b.module`, and `from a.b import module`, for each module that has moved."""
+
+    def each_import(found):
+        indent, package, names = found.groups()
+        lines = []
+        for item in filter(None, map(str.strip, names.strip("()").split(","))):
+            name, _, alias = item.partition(" as ")
+            if new := moved.get(f"{package}.{name}"):
+                lines.append(f"{indent}import {new} as {alias or name}")
+            else:
+                lines.append(f"{indent}from {package} import {item}")
+        return "\n".join(lines)
+
+    text = re.sub(
+        r"(?m)^( *)from (ringlog[\w.]*) import (\([\w\s,]*\)|[\w ,]+$)", each_import, text
+    )
+    longest_first = "|".join(map(re.escape, sorted(moved, key=len, reverse=True)))
+    return re.sub(rf"(?:{longest_first})\b", lambda found: moved[found[0]], text)
+
+
 def check_out_tests(folder):
     """Unpack the release without its source, so that only today's code can be imported."""
     names = ("tests", "docs", "examples", "README.md", "setup.cfg", "pyproject.toml")
     archive = subprocess.check_output(["git", "archive", COMMITS[RELEASE], *names], cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    moved = moved_modules()
     for module in folder.glob("tests/**/*.py"):
         text = module.read_text()
         for old, new in MOVED.items():
             text = text.replace(old, new)
-        module.write_text(text)
+        module.write_text(with_moved_modules(text, moved))
     for path in ROOT.iterdir():
         if (path / "__init__.py").exists() and path.name not in names:
             (folder / path.name).symlink_to(path)

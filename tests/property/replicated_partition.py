@@ -29,18 +29,18 @@ from ringlog.client.errors import (
     RequestTimedOut,
 )
 from ringlog.client.errors import ProducerFenced as FencedAnswer
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import ANY_BROKER, Request, Response
-from ringlog.client.producer.batch import Batch
+from ringlog.client.network.routing.metadata import MetadataCache
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.config import MAX_IN_FLIGHT, Acks, ProducerConfig
-from ringlog.client.producer.effects import (
+from ringlog.client.producer.sending.effects import (
     Completed,
     Produce,
     WantMetadata,
     WantProducerId,
     Withdraw,
 )
-from ringlog.client.producer.sender import Sender
+from ringlog.client.producer.sending.sender import Sender
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     InitProducerIdRequest,

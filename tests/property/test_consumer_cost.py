@@ -53,7 +53,9 @@ def running(partitions, settings):
     loop.delays_ms = (1,)
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(loop):
         loop.install(patch)
-        patch.setattr("ringlog.client.consumer.parts.GroupCore", GroupCore)  # without the full scan
+        patch.setattr(
+            "ringlog.client.consumer.wiring.GroupCore", GroupCore
+        )  # without the full scan
 
         async def start():
             consumer = AsyncConsumer(bootstrap_servers="127.0.0.1:1", **settings)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.fetch.fetcher import Fetcher, Lost
 from ringlog.client.fetch.requests import FetchLimits, LeaderRequest
-from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol.messages import (
     EARLIEST,
     BrokerEndpoint,
@@ -26,7 +26,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
-from ringlog.tools.simulator.cluster.full_scan import check_fetcher
+from ringlog.tools.simulator.cluster.groups.full_scan import check_fetcher
 from tests.unit.client.fetch_world import UUID, Leader, metadata_of
 
 LARGEST_BATCH_BYTES = 200

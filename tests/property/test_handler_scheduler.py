@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler
 from ringlog.client.fetch.deferred import RECORD_BYTES
 from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.record import Record

@@ -12,10 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.client import Record, RinglogError
-from ringlog.client.consumer.tables.batches import RAW_SCHEMA, FieldTable
+from ringlog.client.consumer.replays.tables.batches import RAW_SCHEMA, FieldTable
 from ringlog.client.tables.rows import RowParser, parse_json
 from ringlog.client.tables.text import CsvLines
-from ringlog.tools.cli.records import export_formats
+from ringlog.services.files.export import writers
 
 SEEDS = st.integers(0, 2**64)
 NAMES = [*"abcdefgh", "", "é", "_value", "a.b", "field_1", 'a"b']
@@ -162,9 +162,9 @@ def csv_export(parser, passes, layout):
         )
     )
     out = io.BytesIO()
-    export = export_formats.Export(consumer, SimpleNamespace(), parser, layout, print, nullcontext)
+    export = writers.Export(consumer, SimpleNamespace(), parser, layout, print, nullcontext)
     try:
-        result = export_formats.write_csv(export, out)
+        result = writers.write_csv(export, out)
     except RinglogError as error:
         result = str(error)
     return result, out.getvalue(), parser.skipped
@@ -177,11 +177,11 @@ def test_csv_exports_are_the_same(seed):
     first = random_batches(rng, shape)
     passes = [first, first + random_batches(rng, shape)]
     skips = rng.random() < 0.5
-    layout = export_formats.Layout(rng.random() < 0.3, rng.random() < 0.1, None, rng.random() < 0.3)
+    layout = writers.Layout(rng.random() < 0.3, rng.random() < 0.1, None, rng.random() < 0.3)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(export_formats, "LIST_RECORDS", 4)
+        patch.setattr(writers, "LIST_RECORDS", 4)
         found = csv_export(new_parser(True, skips), passes, layout)
-        patch.setattr(export_formats, "LIST_RECORDS", 1)
+        patch.setattr(writers, "LIST_RECORDS", 1)
         patch.setattr(CsvLines, "lines", lambda self, rows: b"".join(map(self.line, rows)))
         assert found == csv_export(new_parser(False, skips), passes, layout)
 

@@ -19,13 +19,13 @@ import msgspec
 import pytest
 
 from ringlog.client.aio.io_loop import AsyncClient
-from ringlog.client.network.traffic import TransferState
-from ringlog.client.network.zmq_transport import Transport
+from ringlog.client.network.connections.traffic import TransferState
+from ringlog.client.network.connections.zmq_transport import Transport
 from ringlog.client.protocol import framing as wire
 from ringlog.client.protocol import messages as m
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
-from ringlog.tools.simulator.cluster.full_scan import ScannedCore
+from ringlog.tools.simulator.cluster.groups.full_scan import ScannedCore
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.core_bench import Bench, FakeReply
 from tests.unit.broker.groups.group_broker import CallbackReply, LoopbackClient
@@ -63,8 +63,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         # Earlier releases, with which the failure policy is compared, have only `time`.
         name = "ringlog.client.network.engine.monotonic_ns"
         patch.setattr(name, clock.monotonic_ns, raising=False)
-        patch.setattr("ringlog.client.consumer.parts.new_rng", seeded)
-        patch.setattr("ringlog.client.consumer.parts.GroupCore", ScannedCore)
+        patch.setattr("ringlog.client.consumer.wiring.new_rng", seeded)
+        patch.setattr("ringlog.client.consumer.wiring.GroupCore", ScannedCore)
         patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(MemoryClient, self))
 
     def time(self) -> float:

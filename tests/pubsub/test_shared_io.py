@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import pytest
 
-from ringlog.broker.handlers.fetch import FetchHandler
+from ringlog.broker.handlers.fetching.fetch import FetchHandler
 from ringlog.client import Admin, Consumer
 from ringlog.pubsub import Closed, dead_letter_topic, get_async_pubsub
 from ringlog.testing import LocalBroker

@@ -79,7 +79,7 @@ AS_JSON = {
 
 
 def test_no_field_is_dropped_or_altered_in_silence(site, caplog, monkeypatch):
-    monkeypatch.setattr("ringlog.client.consumer.tables.batches.PARSED_ROWS", 1)
+    monkeypatch.setattr("ringlog.client.consumer.replays.tables.batches.PARSED_ROWS", 1)
     for row in (0, 1):
         pairs = [f'"{name}":{texts[row]}' for name, texts in (TYPED | AS_JSON).items()]
         site.send([("{" + ",".join(pairs) + "}").encode()])

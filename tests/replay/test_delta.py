@@ -138,7 +138,7 @@ def test_a_rival_that_commits_first_causes_no_duplicate(site, monkeypatch, last)
 
 
 def test_a_long_run_commits_as_it_goes_and_merges_its_files(site, monkeypatch):
-    monkeypatch.setattr("ringlog.client.consumer.tables.batches.PARSED_ROWS", 1)
+    monkeypatch.setattr("ringlog.client.consumer.replays.tables.batches.PARSED_ROWS", 1)
     monkeypatch.setattr("ringlog.services.delta.table.SMALL_FILES", 2)
     monkeypatch.setattr(exporter, "COMMIT_BATCHES", 2)
     site.send([{"n": 1}, {"n": 1.5}, b"{", {"n": 2}, {"n": 3}])
@@ -148,7 +148,7 @@ def test_a_long_run_commits_as_it_goes_and_merges_its_files(site, monkeypatch):
 
 
 def test_the_first_commit_of_sparse_rows_is_limited_too(site, monkeypatch):
-    monkeypatch.setattr("ringlog.client.consumer.tables.batches.PARSED_ROWS", 10)
+    monkeypatch.setattr("ringlog.client.consumer.replays.tables.batches.PARSED_ROWS", 10)
     monkeypatch.setattr(exporter, "COMMIT_CELLS", 1_000)
     site.send({f"{n % 10} {field}": 1 for field in range(10)} for n in range(30))
     assert len(export(site)) == 30

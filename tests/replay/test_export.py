@@ -7,7 +7,7 @@ import json
 import pytest
 from pyarrow import parquet
 
-from ringlog.tools.cli.records import export_formats
+from ringlog.services.files.export import writers
 
 NAMES = ["out.parquet", "out.csv", "out.jsonl"]
 
@@ -81,7 +81,7 @@ def test_an_interrupted_export_leaves_no_file(site, monkeypatch, error, code):
         raise error
 
     site.send([{}])
-    monkeypatch.setattr(export_formats, "to_json", fail)
+    monkeypatch.setattr(writers, "to_json", fail)
     site.export("a.jsonl", code=code)
     assert list(site.folder.iterdir()) == []
 
@@ -89,12 +89,12 @@ def test_an_interrupted_export_leaves_no_file(site, monkeypatch, error, code):
 def test_a_file_that_appears_meanwhile_is_not_replaced(site, monkeypatch):
     site.send([{}])
     path = site.folder / "a.jsonl"
-    monkeypatch.setattr(export_formats, "to_json", lambda _: path.write_text("other") and b"{}")
+    monkeypatch.setattr(writers, "to_json", lambda _: path.write_text("other") and b"{}")
     assert site.export("a.jsonl", code=3).read_text() == "other"
 
 
 def test_parquet_is_written_in_row_groups_with_progress(site, monkeypatch):
-    monkeypatch.setattr(export_formats, "ROW_GROUP_BYTES", 1)
+    monkeypatch.setattr(writers, "ROW_GROUP_BYTES", 1)
     monkeypatch.setattr("ringlog.tools.cli.records.export.PROGRESS_LINE_S", 0)
     site.send({"n": n} for n in range(5_000))
     path = site.export("a.parquet")

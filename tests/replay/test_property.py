@@ -78,7 +78,7 @@ def of_table(table):
 @seeds(0, 1, 2)
 def test_all_ways_to_replay_equal_a_filter_over_the_log(site, seed, monkeypatch):
     monkeypatch.setattr("ringlog.storage.log.late_records.SPAN_BYTES", 1_000)
-    monkeypatch.setattr("ringlog.client.consumer.time_range.SEARCH_BYTES", 10_000)
+    monkeypatch.setattr("ringlog.client.consumer.replays.time_range.SEARCH_BYTES", 10_000)
     rng = random.Random(seed)
     last_ms = write_history(site, rng)
     log = read_log(site)

@@ -46,7 +46,7 @@ def test_an_exact_range_ignores_the_order_and_a_position_warns(site, caplog):
 
 
 def test_disorder_far_beyond_the_end_is_noticed_by_sampling(site, caplog, monkeypatch):
-    monkeypatch.setattr("ringlog.client.consumer.time_range.CHECK_BYTES", 1)
+    monkeypatch.setattr("ringlog.client.consumer.replays.time_range.CHECK_BYTES", 1)
     consumer = site.consumer()
     for month in (1, 10, 11, 12, 2, 3):
         site.send([bytes(100_000)] * 3, [NOW_MS + 1000 * month] * 3)
@@ -55,8 +55,8 @@ def test_disorder_far_beyond_the_end_is_noticed_by_sampling(site, caplog, monkey
 
 
 def test_an_exact_range_finds_late_records_after_many_rounds_of_search(site, monkeypatch):
-    monkeypatch.setattr("ringlog.client.consumer.time_range.SEARCH_BYTES", 1)
-    monkeypatch.setattr("ringlog.client.consumer.time_range.SEARCHED_TOGETHER", 1)
+    monkeypatch.setattr("ringlog.client.consumer.replays.time_range.SEARCH_BYTES", 1)
+    monkeypatch.setattr("ringlog.client.consumer.replays.time_range.SEARCHED_TOGETHER", 1)
     site.admin.create_topic("t", 2)
     for partition in range(2):
         for second in (1, 9, 9, 9, 9, 2, 9):
@@ -97,7 +97,9 @@ def test_ordered_data_is_searched_once_and_only_the_range_is_read(site, monkeypa
 
 def test_a_leader_that_cannot_search_is_read_to_its_end(site, monkeypatch):
     ordinary_result = m.ListOffsetsResult(1, NOW_MS + 9000)
-    monkeypatch.setattr("ringlog.broker.handlers.offsets._find_late", lambda *_: ordinary_result)
+    monkeypatch.setattr(
+        "ringlog.broker.handlers.fetching.offsets._find_late", lambda *_: ordinary_result
+    )
     send_seconds(site, 1, 9, 2)
     assert values(site.consumer().replay("t", end=at(5), exact=True)) == [1, 2]
 

@@ -3,7 +3,7 @@
 Each rule takes one `Source` and returns a message for each violation. `test_layers.py` runs the
 rules on the repository and on deliberately wrong examples. The layers are:
 
-    tools, tests -> services -> broker -> copying -> { client, registry, replication } -> storage
+    tools, tests -> services -> broker -> archive -> { client, registry, replication } -> storage
 """
 
 import ast
@@ -19,7 +19,7 @@ MAY_IMPORT = {
     "client": {"client", "storage"},
     "registry": {"registry", "storage"},
     "replication": {"replication", "storage"},
-    "copying": {"copying", "client", "registry", "storage"},
+    "archive": {"archive", "client", "registry", "storage"},
     "broker": {*LAYERS},
     "schemas": {"schemas", "client"},
     "pubsub": {"pubsub", "schemas", "client"},
@@ -36,7 +36,7 @@ PACKAGE_ORDER = {
     "storage": ("fs", "records", "state", "segments", "journal", "log", "compaction", "integrity"),
     "registry": ("placement", "zookeeper"),
     "client": (
-        *("protocol", "runtime", "tables", "network", "fetch", "group"),
+        *("protocol", "runtime", "values", "tables", "network", "fetch", "group"),
         *("consumer", "producer", "admin", "jobs", "aio"),
     ),
     "broker": (
@@ -55,7 +55,7 @@ PACKAGE_ORDER = {
             "metrics",
         ),
     ),
-    "services": ("mirror", "imports", "delta", "schema_registry", "console"),
+    "services": ("files", "mirror", "kafka_import", "delta", "schema_registry", "console"),
     "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
 }
 """The packages of each layer, lowest first. A package may import only those before it."""
@@ -70,9 +70,9 @@ LIBRARY_HOMES = {
     "zmq": (
         "client/network/io_thread.py",
         "client/network/poller.py",
-        "client/network/zmq_transport.py",
+        "client/network/connections/zmq_transport.py",
         "client/runtime/credentials.py",
-        "client/network/direct_connection.py",
+        "client/network/connections/direct_connection.py",
         "broker/network/authenticator.py",
         "broker/network/reactor.py",
         "broker/peers/link.py",
@@ -82,17 +82,17 @@ LIBRARY_HOMES = {
     ),
     "lz4": ("storage/", "tools/stubs/", "tests/"),
     "cramjam": ("storage/", "tests/"),
-    "backports": ("storage/", "tools/cli/records/", "tests/"),
+    "backports": ("storage/", "services/files/", "tests/"),
     "crc32c": (
         "storage/",
         "client/protocol/framing.py",
         "replication/messages.py",
-        "copying/formats.py",
-        "copying/packs.py",
+        "archive/formats.py",
+        "archive/packs.py",
         "tests/",
     ),
     "sqlite3": ("broker/scheduled/", "ringlog/", "tools/", "tests/", "examples/"),
-    "obstore": ("copying/stores.py", "copying/store_errors.py", "tests/"),
+    "obstore": ("archive/stores.py", "archive/store_errors.py", "tests/"),
     "re2": ("broker/kafka/groups/", "tools/stubs/"),
     "prometheus_client": (
         "broker/metrics/",
@@ -171,8 +171,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "concurrent workers verify a file only once",
     ),
     "broker/runtime/store_threads.py": ("queue threading", "threads that wait for the store"),
-    "copying/target.py": ("time", "a restore waits for consumers to release its topics"),
-    "copying/tiered_target.py": ("time", "a restore waits for the target's disks"),
+    "archive/target.py": ("time", "a restore waits for consumers to release its topics"),
+    "archive/tiered_target.py": ("time", "a restore waits for the target's disks"),
     "registry/standalone.py": ("threading", "workers write the file while the reactor reads"),
     "registry/zookeeper/connection.py": ("*", "the ZooKeeper connection and its threads"),
     "registry/zookeeper/kazoo_handler.py": ("*", "creates kazoo's threads and sockets"),
@@ -190,7 +190,10 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "detects monkey-patching of these modules",
     ),
     "client/runtime/io_log.py": ("*", "a thread that logs on behalf of the I/O threads"),
-    "client/producer/accumulator.py": ("threading", "any application thread may add records"),
+    "client/producer/batching/accumulator.py": (
+        "threading",
+        "any application thread may add records",
+    ),
     "client/runtime/signal_safe.py": (
         "_thread queue threading time",
         "locks and waits that are safe in signal handlers",
@@ -199,8 +202,11 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "threading",
         "checks whether the polling thread is still alive",
     ),
-    "client/consumer/worker_threads.py": ("queue threading time", "the threads of `Consumer.run`"),
-    "client/consumer/bursts.py": ("time", "times the handlers of `run`"),
+    "client/consumer/handlers/worker_threads.py": (
+        "queue threading time",
+        "the threads of `Consumer.run`",
+    ),
+    "client/consumer/handlers/bursts.py": ("time", "times the handlers of `run`"),
     "client/consumer/time_slices.py": ("time", "ends a series of records after a time"),
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
@@ -208,12 +214,12 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/aio/readers.py": ("*", "watches sockets for an event loop that cannot"),
     "client/runtime/green.py": ("threading time", "detects gevent and yields to it"),
     "client/network/engine.py": ("time", "the clock of the blocking and asyncio runtimes"),
-    "client/network/direct_connection.py": (
+    "client/network/connections/direct_connection.py": (
         "socket",
         "a request on the caller's thread",
     ),
-    "client/producer/lone_sender.py": ("threading", "knows which thread is sending"),
-    "client/network/probe.py": ("socket", "diagnoses failed connects, which zmq hides"),
+    "client/producer/sending/lone_sender.py": ("threading", "knows which thread is sending"),
+    "client/network/connections/probe.py": ("socket", "diagnoses failed connects, which zmq hides"),
     "client/aio/shutdown.py": (
         "asyncio threading",
         "closes abandoned clients when an event loop ends",
@@ -232,17 +238,17 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/consumer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/poller.py": ("threading", "only one thread may poll at a time"),
     "client/producer/scheduling.py": ("secrets", "ids must differ between forked processes"),
-    "client/producer/transactional_id.py": ("secrets", "forked processes must differ"),
+    "client/producer/transactions/transactional_id.py": ("secrets", "forked processes must differ"),
     "client/protocol/passwords.py": ("secrets", "a salt must not be predictable"),
     "client/admin/sync.py": ("*", "public API that blocks with a timeout"),
-    "client/network/zmq_transport.py": (
+    "client/network/connections/zmq_transport.py": (
         "socket threading",
         "checks that libzmq can get descriptors and threads",
     ),
     "broker/runtime/backup_state.py": ("threading", "orders requests and the backup's rounds"),
-    "copying/archive.py": ("time", "waits between the attempts to read an object"),
-    "copying/backups.py": ("concurrent", "downloads several packs at once"),
-    "copying/span_tree.py": ("threading", "the threads that read a history share its pages"),
+    "archive/archive.py": ("time", "waits between the attempts to read an object"),
+    "archive/backups.py": ("concurrent", "downloads several packs at once"),
+    "archive/span_tree.py": ("threading", "the threads that read a history share its pages"),
     "broker/network/reactor.py": ("*", "the event loop"),
     "broker/peers/link.py": ("*", "connects to a peer, with DNS on a separate thread"),
     "broker/network/connections.py": ("*", "closes TCP connections that ZeroMQ cannot close"),

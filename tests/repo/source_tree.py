@@ -15,7 +15,7 @@ import pytest
 from tests.fixtures.software import require
 
 ROOT = Path(__file__).resolve().parents[2]
-LAYERS = ("storage", "client", "registry", "replication", "copying", "broker")
+LAYERS = ("storage", "client", "registry", "replication", "archive", "broker")
 """The product layers. `services`, `tools` and `tests` sit above them."""
 _CHECKED_NODES = {
     ast.Import,

@@ -148,7 +148,7 @@ def test_broken_anchor_is_detected() -> None:
 
 
 NAMED_PATH = re.compile(
-    r"`((?:storage|client|broker|registry|replication|copying|services|tools|tests|docs)/[\w./-]+)`"
+    r"`((?:storage|client|broker|registry|replication|archive|services|tools|tests|docs)/[\w./-]+)`"
 )
 
 

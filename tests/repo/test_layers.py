@@ -8,14 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from tests.repo import layer_rules
-from tests.repo.source_tree import (
-    LAYERS,
-    Source,
-    assert_none,
-    files,
-    parse,
-    python_files,
-)
+from tests.repo.source_tree import LAYERS, Source, assert_none, files, parse, python_files
 from tests.repo.violations import violations
 
 Rule = Callable[[Source], list[str]]
@@ -55,7 +48,11 @@ def test_every_package_has_a_place_in_the_import_order():
 
 
 PLANTED = [
-    (layer_rules.package_violations, "client/network/pool.py", "from ringlog.client import fetch"),
+    (
+        layer_rules.package_violations,
+        "client/network/connections/pool.py",
+        "from ringlog.client import fetch",
+    ),
     (
         layer_rules.package_violations,
         "broker/groups/state/acks.py",

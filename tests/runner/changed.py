@@ -22,21 +22,21 @@ CONVENTIONS = (
 )
 FEATURES = {
     "tests/ageing/": r"retention|expiry|idle",
-    "tests/backup/": r"^copying/|backup|restore",
+    "tests/backup/": r"^archive/|backup|restore",
     "tests/bulk_sends/": r"^client/(tables/|producer/(bulk|tables))",
     "tests/celery_transport/": r"celery",
     "tests/crash/": r"^storage/",
     "tests/failures/": r"^client/group/",
     "tests/features/": r"^client/(admin|aio|consumer|fetch|producer)/",
     "tests/frameworks/": r"frameworks|handler_context|worker_t|^tools/cli/worker/",
-    "tests/jobs/": r"^tools/cli/records/(?!consume|export|output)",
+    "tests/jobs/": r"^services/files/(?!export)|^tools/cli/records/(?!consume|export|output)",
     "tests/kit/": r"^examples/|^ringlog/(testing|envelope|idempotency)|^tools/cli/worker/",
     "tests/manual/": r"^README|^docs/(tutorial|guides/|operations/)|^tools/cli/(?!bench)",
     "tests/native_transactions/": r"transaction",
     "tests/platforms/": r"cross_platform|readers|compression|signals|^tools/(test|quick|env)",
     "tests/replay/": r"replay|export|/tables/|/delta/",
     "tests/simulation/": r"^replication/|^tools/simulator/",
-    "tests/tiering/": r"^(copying|registry|broker)/.*(histor|tier|catalogue|expiry|backup/)",
+    "tests/tiering/": r"^(archive|registry|broker)/.*(histor|tier|catalogue|expiry|backup/)",
 }
 """The sources that a folder tests through brokers and commands, which no import shows."""
 # Text is searched instead of syntax trees. That is quicker, and also finds `python -m` targets.

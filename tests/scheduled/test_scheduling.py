@@ -110,7 +110,7 @@ def test_bad_calls_are_refused_before_anything_is_stored(broker):
             producer.schedule("t", bytes(2000), b"k", delay_ms=0)
         admin.create_topic("u")
         with pytest.MonkeyPatch.context() as patch:  # as an earlier release allowed it
-            patch.setattr("ringlog.broker.handlers.topics.SUFFIX", "?")
+            patch.setattr("ringlog.broker.handlers.admin.topics.SUFFIX", "?")
             admin.create_topic("u" + SUFFIX)
         for call in (
             lambda: producer.schedule("u", b"v", delay_ms=0),

@@ -11,7 +11,7 @@ import pytest
 
 from ringlog.client import JsonSerializer, Record
 from ringlog.client.errors import SerializationFailed
-from ringlog.client.runtime.typed_values import typed_deserializer
+from ringlog.client.values.typed_values import typed_deserializer
 from ringlog.envelope import Envelope
 from ringlog.pubsub import SchemaError
 from ringlog.pubsub.codec import Codec

@@ -12,7 +12,7 @@ import pytest
 from ringlog.broker.config.tls import DAY_MS, expiry_times_ms
 from ringlog.client import Admin
 from ringlog.tools.cli import main
-from ringlog.tools.cli.doctor_checks import BrokerProbe, Level, broker_checks
+from ringlog.tools.cli.diagnosis.doctor_checks import BrokerProbe, Level, broker_checks
 from tests.fixtures.certificates import make_certificate
 from tests.fixtures.waiting import until
 from tests.kafka.wire import KafkaBroker

@@ -8,6 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ringlog.archive.formats import TopicBackup
+from ringlog.archive.restore import Restore
 from ringlog.broker.security.rights import AccessRules, Need, Rights
 from ringlog.broker.security.rule_set import RuleSet
 from ringlog.client import Credentials
@@ -16,8 +18,6 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import owned_topics, scheduled
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.formats import TopicBackup
-from ringlog.copying.restore import Restore
 from ringlog.registry.access import Operation, Resource, new_rule
 from ringlog.services.mirror.sites import SiteClient
 from tests.backup.conftest import site  # noqa: F401 a fixture

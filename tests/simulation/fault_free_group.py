@@ -15,8 +15,8 @@ from ringlog.client.protocol.messages import MetadataRequest
 from ringlog.client.record import Record
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
-from ringlog.tools.simulator.cluster.group_member import ConsumeStyle, GroupMember, Outcome
-from ringlog.tools.simulator.cluster.group_workload import GROUP_ID
+from ringlog.tools.simulator.cluster.groups.group_member import ConsumeStyle, GroupMember, Outcome
+from ringlog.tools.simulator.cluster.groups.group_workload import GROUP_ID
 from ringlog.tools.simulator.cluster.options import Options, Topic
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 

@@ -22,8 +22,8 @@ from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.state.raft_state import RaftState
 from ringlog.storage.types import Position
-from ringlog.tools.simulator.cluster.compaction_model import CheckedPart
-from ringlog.tools.simulator.cluster.liveness import replicas_of
+from ringlog.tools.simulator.cluster.checks.compaction_model import CheckedPart
+from ringlog.tools.simulator.cluster.checks.liveness import replicas_of
 from ringlog.tools.simulator.cluster.options import COMPACTED_SEEDS, Topic
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 from ringlog.tools.simulator.cluster.workload import Producer

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from ringlog.client.fetch import partition_state
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.cutting import IndexedBatch
-from ringlog.tools.simulator.cluster.group_options import draw_group
+from ringlog.tools.simulator.cluster.groups.group_options import draw_group
 from ringlog.tools.simulator.cluster.options import Topic, draw_options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.violation import Violation

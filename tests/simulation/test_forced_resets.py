@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from ringlog.client.group.previous_grants import Resets
-from ringlog.tools.simulator.cluster.group_options import draw_group, with_explicit_offsets
+from ringlog.client.group.joining.previous_grants import Resets
+from ringlog.tools.simulator.cluster.groups.group_options import draw_group, with_explicit_offsets
 from ringlog.tools.simulator.cluster.options import draw_options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.violation import Violation

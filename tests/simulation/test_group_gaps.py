@@ -5,8 +5,8 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from ringlog.tools.simulator.cluster.group_options import draw_group
-from ringlog.tools.simulator.cluster.group_workload import GroupWorkload
+from ringlog.tools.simulator.cluster.groups.group_options import draw_group
+from ringlog.tools.simulator.cluster.groups.group_workload import GroupWorkload
 from ringlog.tools.simulator.cluster.options import Topic, draw_options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from tests.fixtures.gaps import JoinedBatches

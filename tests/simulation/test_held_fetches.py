@@ -10,7 +10,7 @@ from ringlog.client.network.requests import AtLeader, Request
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import TopicPartition
-from ringlog.tools.simulator.cluster.liveness import replicas_of
+from ringlog.tools.simulator.cluster.checks.liveness import replicas_of
 from ringlog.tools.simulator.cluster.options import LOST_PULSE_SEEDS
 from ringlog.tools.simulator.cluster.runs import run_seed
 from ringlog.tools.simulator.cluster.workload import Reader

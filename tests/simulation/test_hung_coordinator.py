@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
-from ringlog.tools.simulator.cluster.group_workload import GROUP_ID
+from ringlog.tools.simulator.cluster.groups.group_workload import GROUP_ID
 from ringlog.tools.simulator.cluster.introspection import coordinators_of
 from ringlog.tools.simulator.cluster.world import logging_disabled
 from tests.simulation.fault_free_group import FaultFreeWorld

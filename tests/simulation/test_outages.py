@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.stall_rules import StallRules
 from ringlog.broker.replicas.raft_group import RaftGroup
-from ringlog.tools.simulator.cluster.group_options import draw_group
+from ringlog.tools.simulator.cluster.groups.group_options import draw_group
 from ringlog.tools.simulator.cluster.options import BAD_DISKS, FAULT_KINDS, Topic, draw_options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.transactions.world import TransactionWorld

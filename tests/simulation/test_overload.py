@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client.network import flow_control
+from ringlog.client.network.connections import flow_control
 from ringlog.replication.peer_budget import Share
 from ringlog.tools.cli import main
 from ringlog.tools.simulator.cluster.runs import run_seed

@@ -11,7 +11,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from ringlog.tools.simulator.cluster.group_options import draw_group
+from ringlog.tools.simulator.cluster.groups.group_options import draw_group
 from ringlog.tools.simulator.cluster.options import FAULT_KINDS, draw_options
 from ringlog.tools.simulator.cluster.runs import Result, run_seed
 from ringlog.tools.simulator.cluster.world import ClusterWorld

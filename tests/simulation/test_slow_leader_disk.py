@@ -8,7 +8,7 @@ from ringlog.client.network.partition_read import batches_in, partition_read
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
-from ringlog.tools.simulator.cluster.liveness import is_quiescent, replicas_of
+from ringlog.tools.simulator.cluster.checks.liveness import is_quiescent, replicas_of
 from ringlog.tools.simulator.cluster.options import Topic, draw_options
 from ringlog.tools.simulator.cluster.world import ClusterWorld, logging_disabled, lowered_limits
 from ringlog.tools.simulator.transactions.worker import send

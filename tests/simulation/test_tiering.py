@@ -23,7 +23,7 @@ MUTANTS = {
     ): "TS1",
     Mutant(
         "a listed pack expires",
-        "copying/history_expiry.py",
+        "archive/history_expiry.py",
         "for copy in (first, *latest) for span",
         "for copy in latest for span",
         seed=6,
@@ -44,14 +44,14 @@ MUTANTS = {
     ): "TS5",
     Mutant(
         "retention trusts the wall clock",
-        "copying/history_retention.py",
+        "archive/history_retention.py",
         "min(retention.steady_ms - span.stored_ms, retention.now_ms - share.last_ms)",
         "retention.now_ms - share.last_ms",
         seed=546,
     ): "TS2",
     Mutant(
         "a search by time passes over a span",
-        "copying/history_search.py",
+        "archive/history_search.py",
         "share.last_ms >= time_ms",
         "share.first_ms >= time_ms",
     ): "TS6",

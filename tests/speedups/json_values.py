@@ -10,7 +10,7 @@ from http import HTTPMethod, HTTPStatus
 from types import SimpleNamespace
 
 from ringlog import speedups
-from ringlog.client.runtime.plain_values import is_plain_in_python
+from ringlog.client.values.plain_values import is_plain_in_python
 
 
 class Text(str):

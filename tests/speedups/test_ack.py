@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from ringlog import speedups
 from ringlog.client import Consumer, Record
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.group.in_flight import InFlightOwner, InFlightRecords
-from ringlog.client.group.in_flight_blocks import ACKED, OPEN, Block
+from ringlog.client.group.acks.in_flight import InFlightOwner, InFlightRecords
+from ringlog.client.group.acks.in_flight_blocks import ACKED, OPEN, Block
 from ringlog.storage.types import TopicPartition
 
 fast_ack = speedups.make_ack(Record, Block, InFlightRecords, InFlightOwner)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from ringlog import speedups
 from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.network.io_thread import Client
-from ringlog.client.producer.accumulator import Topic
+from ringlog.client.producer.batching.accumulator import Topic
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.send_path import SendPath, closed_error

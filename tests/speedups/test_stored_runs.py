@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from ringlog.copying.packs import checked_extent
+from ringlog.archive.packs import checked_extent
 from ringlog.replication.follower import parse_entries
 from ringlog.replication.messages import Append, BadMessage
 from ringlog.storage.log.segment_times import SegmentAge

@@ -40,8 +40,8 @@ def small_packs(monkeypatch):
     monkeypatch.setattr("ringlog.broker.backup.uploader.PACK_BYTES", 30_000)
     monkeypatch.setattr("ringlog.broker.backup.uploader.FETCH_BYTES", 2_000)
     monkeypatch.setattr("ringlog.broker.backup.uploader.SPAN_PACKS", 4)
-    monkeypatch.setattr("ringlog.copying.span_editor.PAGE_ENTRIES", 3)
-    monkeypatch.setattr("ringlog.copying.span_editor.HEAD_ENTRIES", 2)
+    monkeypatch.setattr("ringlog.archive.span_editor.PAGE_ENTRIES", 3)
+    monkeypatch.setattr("ringlog.archive.span_editor.HEAD_ENTRIES", 2)
 
 
 def start(site, **settings):

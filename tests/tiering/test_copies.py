@@ -12,14 +12,7 @@ from tests.backup.workloads import ask
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair
-from tests.tiering.conftest import (
-    TIERED,
-    create,
-    fill,
-    offload,
-    rows,
-    start,
-)
+from tests.tiering.conftest import TIERED, create, fill, offload, rows, start
 
 
 def tiered_target(site):
@@ -52,8 +45,8 @@ def test_a_copy_is_tiered_if_it_can_be_and_otherwise_says_what_disk_it_needs(sit
 
 
 def test_a_restore_waits_for_the_disks_even_if_they_are_limited_by_age(site, monkeypatch):
-    monkeypatch.setattr("ringlog.copying.tiered_target.AHEAD_BYTES", 20_000)
-    monkeypatch.setattr("ringlog.copying.tiered_target.POLL_S", 0.02)
+    monkeypatch.setattr("ringlog.archive.tiered_target.AHEAD_BYTES", 20_000)
+    monkeypatch.setattr("ringlog.archive.tiered_target.POLL_S", 0.02)
     monkeypatch.setattr("ringlog.registry.history.IMPORTED_LOCAL_BYTES", 20_000)
     with start(site) as broker:
         create(broker, 1, local_retention_bytes=-2, local_retention_ms="1d", max_message_bytes=9000)

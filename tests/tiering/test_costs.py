@@ -3,6 +3,7 @@
 import time
 from contextlib import closing
 
+from ringlog.archive.selection import find_archive
 from ringlog.broker.backup.checker import MIN_OBJECT_BYTES, Checker
 from ringlog.broker.runtime.backup_state import BackupState
 from ringlog.broker.tiering.local_retention import Backlog
@@ -11,7 +12,6 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.messages import ListOffsetsPartition, ListOffsetsRequest
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.selection import find_archive
 from ringlog.storage.fs.object_folder import ObjectFolder
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until

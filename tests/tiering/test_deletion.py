@@ -7,11 +7,11 @@ import pytest
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, ConfigResource
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.expiry import expire
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidRequest
-from ringlog.copying.archive import Archive
-from ringlog.copying.expiry import expire
 from tests.backup.conftest import contents, flip
 from tests.backup.workloads import ask
 from tests.fixtures.broker import InProcessBroker

@@ -3,11 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.expiry import expire
-from ringlog.copying.formats import Checkpoint, Copy, Page, Span, TopicBackup
-from ringlog.copying.lineage import checksum_of
-from ringlog.copying.stores import open_store
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.expiry import expire
+from ringlog.archive.formats import Checkpoint, Copy, Page, Span, TopicBackup
+from ringlog.archive.lineage import checksum_of
+from ringlog.archive.stores import open_store
 from ringlog.registry.history import HistoryRecord
 
 HISTORY = Copy("1-a", 0, history=1, catalogue=5)

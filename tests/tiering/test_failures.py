@@ -7,12 +7,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from ringlog.archive.archive import Archive, StoreFailed
+from ringlog.archive.catalogues import Catalogues
 from ringlog.broker.backup.agent import BackupAgent
 from ringlog.broker.tiering.reads import FAILURE_MS
 from ringlog.client import Consumer, TopicPartition
 from ringlog.client.errors import OffsetNotAvailable, PartitionDamaged
-from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.catalogues import Catalogues
 from ringlog.registry.errors import ChangeUnknown
 from ringlog.registry.standalone import StandaloneRegistry
 from ringlog.storage.fs.object_folder import ObjectFolder
@@ -43,7 +43,7 @@ from tests.tiering.conftest import (
 
 def test_a_hung_store_delays_only_old_records(site, monkeypatch):
     monkeypatch.setattr("ringlog.broker.tiering.reads.WAIT_MS", 200)
-    monkeypatch.setattr("ringlog.broker.handlers.fetch.WAIT_MS", 200)
+    monkeypatch.setattr("ringlog.broker.handlers.fetching.fetch.WAIT_MS", 200)
     monkeypatch.setattr("ringlog.broker.tiering.access.HUNG_MS", 200)
     is_back, read_range = threading.Event(), ObjectFolder.read_range
     with start(site) as broker:

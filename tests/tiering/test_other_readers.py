@@ -45,7 +45,7 @@ from tests.tiering.conftest import (
 def outage(monkeypatch):
     """Return a context in which reads of a history hang, for at most `seconds`."""
     monkeypatch.setattr("ringlog.broker.tiering.reads.WAIT_MS", 200)
-    monkeypatch.setattr("ringlog.broker.handlers.fetch.WAIT_MS", 200)
+    monkeypatch.setattr("ringlog.broker.handlers.fetching.fetch.WAIT_MS", 200)
     is_up = threading.Event()
     read_range = ObjectFolder.read_range
 

@@ -6,10 +6,10 @@ from contextlib import suppress
 
 import pytest
 
+from ringlog.archive.archive import Archive, StoreFailed
 from ringlog.broker.tiering.reads import FAILURE_MS
 from ringlog.client import Admin
 from ringlog.client.errors import PartitionDamaged
-from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.storage.portable import Place
 from tests.backup.conftest import contents, flip
 from tests.backup.workloads import ask, next_checkpoint

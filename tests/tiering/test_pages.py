@@ -5,13 +5,13 @@ from itertools import count
 
 import pytest
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.formats import Copy, PartitionCopy, Share, Span
+from ringlog.archive.history_retention import Retention, expired_ends
+from ringlog.archive.span_editor import SpanEditor
+from ringlog.archive.span_tree import SpanTree
 from ringlog.client import Admin
 from ringlog.client.errors import PartitionDamaged
-from ringlog.copying.archive import Archive
-from ringlog.copying.formats import Copy, PartitionCopy, Share, Span
-from ringlog.copying.history_retention import Retention, expired_ends
-from ringlog.copying.span_editor import SpanEditor
-from ringlog.copying.span_tree import SpanTree
 from ringlog.tools.simulator.tiering.store import Bucket
 from tests.backup.conftest import contents
 from tests.backup.workloads import ask

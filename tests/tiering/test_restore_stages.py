@@ -2,9 +2,9 @@
 
 import pytest
 
+from ringlog.archive.restore import Restore
+from ringlog.archive.target import ImportRefused, Target
 from ringlog.client import Admin, Consumer
-from ringlog.copying.restore import Restore
-from ringlog.copying.target import ImportRefused, Target
 from tests.backup.conftest import contents
 from tests.fixtures import clients
 from tests.fixtures.broker import InProcessBroker

@@ -31,7 +31,7 @@ BEFORE, OPEN, BEHIND = (msgspec.msgpack.encode({"id": number}) for number in ran
 def broker(tmp_path, monkeypatch):
     monkeypatch.setattr("ringlog.broker.transactions.leaders.OVERDUE_MS", 100)
     monkeypatch.setattr("ringlog.broker.groups.log_ends.WAIT_MS", 200)
-    monkeypatch.setattr("ringlog.client.consumer.replay.POLL_S", 0.1)
+    monkeypatch.setattr("ringlog.client.consumer.replays.replay.POLL_S", 0.1)
     with KafkaBroker(tmp_path, metrics_listen="127.0.0.1:0") as running:
         running.create_topic("t")
         yield running
@@ -126,11 +126,11 @@ def test_an_import_waits(broker, slow, tmp_path, monkeypatch, capfd):
         if "waiting, because a transaction on the source holds up t-0" in text:
             slow.end(False)
 
-    monkeypatch.setattr("ringlog.tools.cli.copying.imports.say", abort_if_it_waits)
+    monkeypatch.setattr("ringlog.tools.cli.copies.imports.say", abort_if_it_waits)
     with InProcessBroker(tmp_path / "target") as target:
         words = ["import", "kafka", "--source", broker.kafka, "--target", target.address, "--json"]
         with monkeypatch.context() as patch:
-            patch.setattr("ringlog.services.imports.kafka_import.TRANSACTION_WAIT_S", -1)
+            patch.setattr("ringlog.services.kafka_import.importer.TRANSACTION_WAIT_S", -1)
             assert main(words) != 0
         assert "holds up t-0 at offset 1" in capfd.readouterr().err
         assert main(words) == 0
@@ -139,7 +139,7 @@ def test_an_import_waits(broker, slow, tmp_path, monkeypatch, capfd):
 
 
 def test_a_replay_outlasts_its_timeout_but_does_not_wait_forever(broker, slow, monkeypatch):
-    monkeypatch.setattr("ringlog.client.consumer.transaction_wait.MAX_WAIT_MS", 3_000)
+    monkeypatch.setattr("ringlog.client.consumer.replays.transaction_wait.MAX_WAIT_MS", 3_000)
     with pytest.raises(DeadlineExceeded, match="'slow-1', which has outlasted"):
         replay(broker.address, request_timeout_ms=2_000)
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Self
 from urllib.parse import parse_qsl, urlsplit
 
-from ringlog.copying.stores import PAGE_KEYS
+from ringlog.archive.stores import PAGE_KEYS
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.tools.launch.ports import HOST
 

@@ -20,8 +20,12 @@ from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
+from ringlog.tools.simulator.cluster.checks.liveness import (
+    describe_pending,
+    is_quiescent,
+    replicas_of,
+)
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent, replicas_of
 from ringlog.tools.simulator.cluster.options import Options, Topic
 from ringlog.tools.simulator.cluster.workload import Producer
 from ringlog.tools.simulator.cluster.world import (

@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol, TypeVar
 
-from ringlog.broker.groups.dead_letter_batch import MAX_BATCH_BYTES, DeadLetterBatch, DeadLetters
+from ringlog.broker.groups.dead_letters.batch import MAX_BATCH_BYTES, DeadLetterBatch, DeadLetters
 from ringlog.broker.groups.state.commands import AnyLedgerCommand
 from ringlog.broker.groups.state.ledger import CopySequence, Ledger
 from ringlog.broker.network.internal_client import InternalClient

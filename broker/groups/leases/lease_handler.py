@@ -27,7 +27,8 @@ from typing import NamedTuple
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
-from ringlog.broker.groups.share_locks import CHECK_INTERVAL_MS, ShareLocks, is_last_check
+from ringlog.broker.groups.leases.share_locks import CHECK_INTERVAL_MS, ShareLocks, is_last_check
+from ringlog.broker.groups.leases.waiting_acquires import WaitingAcquire, WaitingAcquires
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.holds import has_unleased_hold
@@ -42,7 +43,6 @@ from ringlog.broker.groups.state.lease_policy import (
     unreported_leases,
 )
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.groups.waiting_acquires import WaitingAcquire, WaitingAcquires
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet

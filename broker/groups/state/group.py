@@ -86,7 +86,7 @@ class Group:
         self.active: dict[PartitionKey, Ledger] = {}
         """The ledgers that may have leases, retries, suspects or records to lease. Not persisted.
 
-        Every change adds its ledger. `broker.groups.lease_handler` removes the idle ones.
+        Every change adds its ledger. `broker.groups.leases.lease_handler` removes the idle ones.
         """
         self.held: dict[PartitionKey, Ledger] = {}
         """The ledgers in which a transaction holds records or an offset."""

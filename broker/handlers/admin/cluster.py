@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.cluster.site import SiteGuard
-from ringlog.broker.handlers.plans import plan_move, respond_from_worker
+from ringlog.broker.handlers.admin.plans import plan_move, respond_from_worker
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.survey import Survey
 from ringlog.broker.runtime.interface import Reply

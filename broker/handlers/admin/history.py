@@ -4,7 +4,7 @@ from functools import partial
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.controller import Controller
-from ringlog.broker.handlers.topics import TopicHandlers
+from ringlog.broker.handlers.admin.topics import TopicHandlers
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.client.errors import StaleTopic
 from ringlog.client.protocol.backup import ChangeHistoryRequest

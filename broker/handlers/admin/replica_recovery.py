@@ -59,7 +59,7 @@ from ringlog.storage.errors import LogDirFailed, StorageError
 from ringlog.storage.integrity.digest import RangeDigest
 from ringlog.storage.types import Offset
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("ringlog.broker.handlers.replica_recovery")
 
 
 MAX_BYTES = 16 << 20

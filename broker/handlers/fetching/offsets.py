@@ -18,6 +18,7 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
+from ringlog.archive.history_search import end_of_late, first_from, largest_from
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.coroutines import Pending, Task
@@ -27,11 +28,7 @@ from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.broker.tiering.searches import HistorySearches
 from ringlog.broker.transactions.calls import spawn
 from ringlog.broker.transactions.leaders import Leaders
-from ringlog.client.errors import (
-    BrokerError,
-    InvalidRequest,
-    OffsetNotAvailable,
-)
+from ringlog.client.errors import BrokerError, InvalidRequest, OffsetNotAvailable
 from ringlog.client.protocol.messages import (
     COMPACTED,
     EARLIEST,
@@ -43,7 +40,6 @@ from ringlog.client.protocol.messages import (
     ListOffsetsResponse,
     ListOffsetsResult,
 )
-from ringlog.copying.history_search import end_of_late, first_from, largest_from
 from ringlog.storage.errors import StorageError
 from ringlog.storage.log.late_records import LateSearch
 from ringlog.storage.log.time_lookup import TimeSearch

@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.handlers.fetch import FetchHandler
+from ringlog.broker.handlers.fetching.fetch import FetchHandler
 from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.interface import Reply
 from ringlog.broker.runtime.log_throttle import LimitedLog
@@ -24,7 +24,7 @@ from ringlog.storage.types import Buffer
 MIN_FETCH_WAIT_MS = 100
 """Even a fetch that asks not to wait does so for this long, so that its client cannot spin."""
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("ringlog.broker.handlers.quotas")
 
 
 class _ChargedFetch(ObservedReply):

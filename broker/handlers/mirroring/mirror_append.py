@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 
 from ringlog.broker.cluster.site import SiteGuard
-from ringlog.broker.handlers.produce import ProduceHandler
+from ringlog.broker.handlers.producing.produce import ProduceHandler
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import broker_error

@@ -24,15 +24,15 @@ from functools import partial
 from typing import Any, NamedTuple, cast
 
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.handlers.produce import ProduceHandler
-from ringlog.broker.handlers.produce_call import (
+from ringlog.broker.handlers.producing.produce import ProduceHandler
+from ringlog.broker.handlers.producing.produce_call import (
     MAX_TIMEOUT_MS,
     NO_RESULT,
     Batch,
     NativeProduce,
     ProduceCall,
 )
-from ringlog.broker.handlers.transactional_batches import TransactionGate
+from ringlog.broker.handlers.producing.transactional_batches import TransactionGate
 from ringlog.broker.health.overload import OverloadRules
 from ringlog.broker.runtime.coroutines import Pending, Task
 from ringlog.broker.runtime.error_codes import broker_error, is_known
@@ -70,7 +70,7 @@ USER_SHARE = 8
 FLUSH_POLL_MS = 2
 """Delay before a request that waits for room under `max_unflushed_bytes` checks again."""
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger("ringlog.broker.handlers.produce_admission")
 
 
 class _JobOwner(NamedTuple):

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.site import SiteGuard
-from ringlog.broker.handlers.topics import TopicHandlers
+from ringlog.broker.handlers.admin.topics import TopicHandlers
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.broker.scheduled import companions
 from ringlog.client.errors import StaleTopic

@@ -7,7 +7,7 @@ batch in each transaction waits until the partition has joined that transaction.
 from collections.abc import Iterable
 
 from ringlog.broker.cluster.site import SiteGuard
-from ringlog.broker.handlers.produce_call import ProduceCall
+from ringlog.broker.handlers.producing.produce_call import ProduceCall
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.transactions.leaders import Leaders
 from ringlog.client.errors import BrokerError, Busy

@@ -25,8 +25,8 @@ from typing import Any, cast
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS, as_timestamp
 from ringlog.client.consumer.record_decoder import Run
-from ringlog.client.consumer.time_range import RecordFilter
-from ringlog.client.consumer.transaction_wait import TransactionWait
+from ringlog.client.consumer.replays.time_range import RecordFilter
+from ringlog.client.consumer.replays.transaction_wait import TransactionWait
 from ringlog.client.errors import (
     DeadlineExceeded,
     DeserializationFailed,

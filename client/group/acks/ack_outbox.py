@@ -25,8 +25,8 @@ from msgspec.structs import replace
 
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.partition_state import FetchState
-from ringlog.client.group.in_flight_blocks import ACKED, PartitionDeliveries
-from ringlog.client.group.membership import Key
+from ringlog.client.group.acks.in_flight_blocks import ACKED, PartitionDeliveries
+from ringlog.client.group.joining.membership import Key
 from ringlog.client.group.offset_ranges import merged, pairs
 from ringlog.client.protocol.chunking import CHUNK_BYTES, size_of
 from ringlog.client.protocol.groups import NACK, NO_OFFSET, REJECT, Failure, SettlePartition

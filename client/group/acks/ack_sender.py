@@ -21,10 +21,10 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from ringlog.client.errors import RinglogError, error_from, some_of
-from ringlog.client.group.ack_outbox import PendingAcks
+from ringlog.client.group.acks.ack_outbox import PendingAcks
+from ringlog.client.group.acks.in_flight_blocks import PartitionDeliveries
 from ringlog.client.group.assigned_partition import AssignedPartition
-from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
-from ringlog.client.group.in_flight_blocks import PartitionDeliveries
+from ringlog.client.group.joining.coordinator_client import CoordinatorClient, CoordinatorRequest
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.groups import (

@@ -16,8 +16,14 @@ specially:
 import logging
 from collections.abc import Iterable, Sequence
 
-from ringlog.client.group.in_flight_blocks import ACKED, NOT_SEEN, OPEN, Block, PartitionDeliveries
-from ringlog.client.group.poll_timeout import Overdue, PollBatch
+from ringlog.client.group.acks.in_flight_blocks import (
+    ACKED,
+    NOT_SEEN,
+    OPEN,
+    Block,
+    PartitionDeliveries,
+)
+from ringlog.client.group.acks.poll_timeout import Overdue, PollBatch
 from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED
 from ringlog.storage.types import TopicPartition
 

@@ -7,7 +7,7 @@ working while the registry is unavailable. This module does no I/O.
 from collections.abc import Callable, Sequence
 
 from ringlog.client.errors import InternalError, InvalidGroup, NotAuthorized, reworded
-from ringlog.client.group.membership import Member
+from ringlog.client.group.joining.membership import Member
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response, Route
 from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupRequest, PrepareGroupResponse
 from ringlog.client.protocol.messages import Message, MetadataRequest, MetadataResponse

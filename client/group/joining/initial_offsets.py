@@ -10,7 +10,7 @@ from functools import partial
 from ringlog.client.errors import error_from
 from ringlog.client.fetch.partition_state import FetchState, FetchStatus
 from ringlog.client.group.assigned_partition import AssignedPartition
-from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
+from ringlog.client.group.joining.coordinator_client import CoordinatorClient, CoordinatorRequest
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.groups import (

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.in_flight_blocks import OPEN, Block
+from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
 from ringlog.client.protocol.groups import NACK
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition

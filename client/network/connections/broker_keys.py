@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.network.connection import NEEDS_KEY, NOT_ENCRYPTED, UNTRUSTED_BROKER
+from ringlog.client.network.connections.connection import NEEDS_KEY, NOT_ENCRYPTED, UNTRUSTED_BROKER
 from ringlog.client.runtime.credentials import PLAINTEXT, Credentials
 
 

@@ -16,11 +16,7 @@ from collections.abc import Awaitable, Mapping
 import zmq
 
 from ringlog import __version__
-from ringlog.client.network.cross_platform import HAS_DIRECT_CONNECTIONS, poll_function
-from ringlog.client.network.engine import monotonic_ms
-from ringlog.client.network.network_client import NetworkClient
-from ringlog.client.network.poller import new_poller
-from ringlog.client.network.zmq_transport import (
+from ringlog.client.network.connections.zmq_transport import (
     NOBLOCK,
     NOBLOCK_SNDMORE,
     READABLE,
@@ -29,6 +25,10 @@ from ringlog.client.network.zmq_transport import (
     is_readable,
     send_copy,
 )
+from ringlog.client.network.cross_platform import HAS_DIRECT_CONNECTIONS, poll_function
+from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.network.network_client import NetworkClient
+from ringlog.client.network.poller import new_poller
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.runtime.steps import SocketSteps, Wait
 

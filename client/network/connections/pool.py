@@ -8,7 +8,7 @@ The pool does no I/O. It emits effects for the engine to execute.
 - While a connection attempt is pending, `on_slow` is called every `LEADER_CHECK_MS`.
 - The pool stays with the cluster of its first handshake, because addresses can be reused. It
   switches to another cluster only when that cluster has responded at every known address, or
-  when it is the promoted site of a mirrored pair (`client.network.standby`).
+  when it is the promoted site of a mirrored pair (`client.network.routing.standby`).
 """
 
 import logging
@@ -24,7 +24,7 @@ from ringlog.client.errors import (
     RinglogError,
     UnsupportedVersion,
 )
-from ringlog.client.network.connection import (
+from ringlog.client.network.connections.connection import (
     ACCEPTS,
     AUTHENTICATION_HINTS,
     CORRUPTED,
@@ -37,9 +37,9 @@ from ringlog.client.network.connection import (
     Connection,
     ConnectionState,
 )
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import LEADER_CHECK_MS, Request, Response
-from ringlog.client.network.standby import FIRST_EPOCH, NOT_PROMOTED, SiteFollower
+from ringlog.client.network.routing.metadata import MetadataCache
+from ringlog.client.network.routing.standby import FIRST_EPOCH, NOT_PROMOTED, SiteFollower
 from ringlog.client.protocol.framing import CorruptMessage, MalformedFrame
 from ringlog.client.protocol.messages import VersionsResponse
 from ringlog.client.protocol.mirror import SiteRole

@@ -24,9 +24,9 @@ from collections.abc import Callable, Iterator, Sequence
 import zmq
 import zmq.backend
 
-from ringlog.client.network.connection import ACCEPTS, KEY_REFUSED, NO_THREAD
+from ringlog.client.network.connections.connection import ACCEPTS, KEY_REFUSED, NO_THREAD
+from ringlog.client.network.connections.traffic import Traffic, TransferState
 from ringlog.client.network.cross_platform import DISCARD_ON_CLOSE
-from ringlog.client.network.traffic import Traffic, TransferState
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.client.runtime.green import call_blocking

@@ -5,8 +5,8 @@ at each other cannot cause a busy loop.
 """
 
 from ringlog.client.errors import NotController, NotLeader, RinglogError
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import AtBroker, AtController, AtLeader, Route
+from ringlog.client.network.routing.metadata import MetadataCache
 
 MAX_HOPS = 3
 

@@ -5,14 +5,18 @@ moves only to a primary of its own pair that has replaced its current site. The 
 then change places, so the client can also follow a later switch back.
 
 The client does not rely on the probes to notice a switch in time. A site that is not the primary
-refuses all of its requests (`broker.handlers.following_clients`), and it retries them.
+refuses all of its requests (`broker.handlers.mirroring.following_clients`), and it retries them.
 """
 
 import logging
 from collections.abc import Callable
 
 from ringlog.client.errors import BrokerError, Busy, ErrorCode, MirrorConflict, ReadOnly
-from ringlog.client.network.connection import AUTHENTICATION_HINTS, KEY_REFUSED, UNTRUSTED_BROKER
+from ringlog.client.network.connections.connection import (
+    AUTHENTICATION_HINTS,
+    KEY_REFUSED,
+    UNTRUSTED_BROKER,
+)
 from ringlog.client.protocol.messages import Message, ProduceResponse, VersionsResponse
 from ringlog.client.protocol.mirror import SiteRole
 from ringlog.client.runtime.config import ClientConfig

@@ -13,7 +13,7 @@ from ringlog.client.errors import (
     RecordTooLarge,
     RinglogError,
 )
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import (
     EncodedRecords,

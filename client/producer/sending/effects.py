@@ -3,9 +3,9 @@
 from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError
-from ringlog.client.network.flow_control import SentRequest
+from ringlog.client.network.connections.flow_control import SentRequest
 from ringlog.client.network.requests import Request
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.protocol.messages import ProduceRequest
 
 

@@ -13,11 +13,11 @@ See section 8 of the Raft paper for how clients find the leader.
 from collections.abc import Iterable
 
 from ringlog.client.errors import BrokerError, RinglogError, StaleTopic
-from ringlog.client.network.metadata import NO_EPOCH, NO_LEADER, MetadataCache
-from ringlog.client.network.redirects import MAX_HOPS, apply_redirect
 from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Request
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import PartitionQueue
+from ringlog.client.network.routing.metadata import NO_EPOCH, NO_LEADER, MetadataCache
+from ringlog.client.network.routing.redirects import MAX_HOPS, apply_redirect
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending.partition_queue import PartitionQueue
 from ringlog.client.protocol.messages import ACKS_ALL
 
 

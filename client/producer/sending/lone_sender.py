@@ -27,15 +27,15 @@ from typing import Protocol
 import msgspec
 
 from ringlog.client.errors import ClientClosed, ErrorInfo, error_from
-from ringlog.client.network.connection import HANDSHAKE_ID
-from ringlog.client.network.direct_connection import DirectConnection
+from ringlog.client.network.connections.connection import HANDSHAKE_ID
+from ringlog.client.network.connections.direct_connection import DirectConnection
 from ringlog.client.network.engine import Driver, monotonic_ms, wall_ms
 from ringlog.client.network.requests import UNKNOWN_OUTCOME
-from ringlog.client.producer.accumulator import Record, Topic
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.accumulator import Record, Topic
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
-from ringlog.client.producer.io_driver import ProducerAgent
-from ringlog.client.producer.partition_queue import SEQUENCES, PartitionQueue
+from ringlog.client.producer.sending.io_driver import ProducerAgent
+from ringlog.client.producer.sending.partition_queue import SEQUENCES, PartitionQueue
 from ringlog.client.protocol.framing import (
     MalformedFrame,
     add_checksum,

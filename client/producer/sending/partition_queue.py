@@ -21,10 +21,10 @@ from collections import deque
 from collections.abc import Sequence
 
 from ringlog.client.errors import RinglogError
-from ringlog.client.network.metadata import FreshnessCheck
 from ringlog.client.network.requests import LEADER_CHECK_MS
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.outage import PARTITION_OUTAGE_EXPIRY_MS, Outage
+from ringlog.client.network.routing.metadata import FreshnessCheck
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending.outage import PARTITION_OUTAGE_EXPIRY_MS, Outage
 from ringlog.storage.records.batch import TRANSACTIONAL_FLAG
 from ringlog.storage.records.codec import EncodedRecords, seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID

@@ -29,13 +29,13 @@ from ringlog.client.errors import (
     UnknownTransaction,
     own_copy,
 )
-from ringlog.client.group.aborts import Abort, Fault
 from ringlog.client.group.failure_reasons import reason_of
+from ringlog.client.group.redelivery.aborted_transactions import Abort, Fault
 from ringlog.client.network.engine import monotonic_ms, new_rng
 from ringlog.client.network.operations import Operation, RunCallback, SendRequests
 from ringlog.client.network.requests import AtLeader
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.transactional_id import QUICK_END_MS, TransactionalId
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.transactions.transactional_id import QUICK_END_MS, TransactionalId
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff

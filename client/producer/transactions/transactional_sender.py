@@ -9,11 +9,11 @@
 import random
 
 from ringlog.client.errors import OutOfOrderSequence, RinglogError, TransactionAborted
-from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.producer.batch import Batch
+from ringlog.client.network.routing.metadata import MetadataCache
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
-from ringlog.client.producer.partition_queue import PartitionQueue
-from ringlog.client.producer.sender import Sender
+from ringlog.client.producer.sending.partition_queue import PartitionQueue
+from ringlog.client.producer.sending.sender import Sender
 from ringlog.client.runtime.backoff import Backoff
 
 

@@ -6,8 +6,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from ringlog.client.errors import InvalidArgument, some_of
-from ringlog.tools.cli.records.archives import CODECS, decompressed, kind_of
-from ringlog.tools.cli.records.lines import chunks_of
+from ringlog.services.files.formats.archives import CODECS, decompressed, kind_of
+from ringlog.services.files.formats.lines import chunks_of
 
 MAX_COMPARED = 1_000
 HEADER_BYTES = 1 << 20

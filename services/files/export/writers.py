@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple
 from msgspec.structs import astuple
 
 from ringlog.client import Consumer, InvalidArgument, RinglogError
-from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.replays.replay import Replay
 from ringlog.client.record import Record
 from ringlog.client.tables.rows import (
     TOMBSTONE,
@@ -38,7 +38,7 @@ from ringlog.client.tables.text import (
     to_json,
     without_guard,
 )
-from ringlog.tools.cli.records.export_folder import TOPIC_MARK, csv_header
+from ringlog.services.files.export.folder import TOPIC_MARK, csv_header
 
 if TYPE_CHECKING:
     import pyarrow
@@ -214,7 +214,7 @@ def write_parquet(export: Export, out: BinaryIO) -> int:
     import pyarrow as pa
     from pyarrow import parquet
 
-    from ringlog.client.consumer.tables.batches import FieldTable, Table, has_metadata
+    from ringlog.client.consumer.replays.tables.batches import FieldTable, Table, has_metadata
 
     layout = export.layout
     topic = export.replay.topic
@@ -255,7 +255,7 @@ def write_parquet(export: Export, out: BinaryIO) -> int:
 
 def _recent_schema(export: Export) -> "pyarrow.Schema":
     """Return the columns for an empty range. A folder's readers often take its first file's."""
-    from ringlog.client.consumer.tables.batches import FieldTable, has_metadata
+    from ringlog.client.consumer.replays.tables.batches import FieldTable, has_metadata
 
     consumer = export.consumer
     topic = export.replay.topic

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Protocol
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.tools.cli.records.lines import CHUNK_BYTES
+from ringlog.services.files.formats.lines import CHUNK_BYTES
 
 if sys.version_info >= (3, 14):
     from compression import zstd

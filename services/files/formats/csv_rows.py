@@ -17,9 +17,9 @@ import msgspec
 from ringlog.client.errors import InvalidArgument, RinglogError, reworded
 from ringlog.client.tables.cell_types import typed
 from ringlog.client.tables.rows import struct_type
-from ringlog.tools.cli.records.blocks import Block
-from ringlog.tools.cli.records.folders import CsvHeader, PathField
-from ringlog.tools.cli.records.lines import (
+from ringlog.services.files.blocks import Block
+from ringlog.services.files.folders import CsvHeader, PathField
+from ringlog.services.files.formats.lines import (
     ENCODING_HINT,
     MAX_RECORD_BYTES,
     SMALL_BYTES,

@@ -9,14 +9,10 @@ from typing import Any
 import msgspec
 
 from ringlog.client.tables.rows import TOMBSTONE, WHOLE_VALUE, Row, parse_json
-from ringlog.client.tables.text import (
-    leading_metadata,
-    to_json,
-    without_guard,
-)
-from ringlog.tools.cli.json_records import Content
-from ringlog.tools.cli.records.blocks import Block
-from ringlog.tools.cli.records.lines import MAX_RECORD_BYTES, line_error
+from ringlog.client.tables.text import leading_metadata, to_json, without_guard
+from ringlog.services.files.blocks import Block
+from ringlog.services.files.formats.lines import MAX_RECORD_BYTES, line_error
+from ringlog.services.files.json_records import Content
 
 READ_BACK_WARNING = (
     "the input is an export with metadata, whose columns become fields of the values; to restore "

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 import msgspec
 
 from ringlog.client.errors import InvalidArgument, RinglogError
-from ringlog.tools.cli.records.blocks import Block
-from ringlog.tools.cli.records.lines import BLOCK_ROWS, CHUNK_BYTES, line_error
+from ringlog.services.files.blocks import Block
+from ringlog.services.files.formats.lines import BLOCK_ROWS, CHUNK_BYTES, line_error
 
 _TOKEN = re.compile(r"[^ \t\r\n\ufeff]")
 _STRING_OR_SPACE = re.compile(rb'("(?:[^"\\]++|\\.)*+")|\s+')

@@ -8,9 +8,9 @@ import pyarrow.compute as pc
 from ringlog.client.errors import InvalidArgument, reworded
 from ringlog.client.tables.arrow_rows import json_rows, key_bytes
 from ringlog.client.tables.parquet import ParquetSource
-from ringlog.tools.cli.records.blocks import Block
-from ringlog.tools.cli.records.folders import PathField, members, with_members
-from ringlog.tools.cli.records.lines import listed
+from ringlog.services.files.blocks import Block
+from ringlog.services.files.folders import PathField, members, with_members
+from ringlog.services.files.formats.lines import listed
 
 
 class ParquetReader:

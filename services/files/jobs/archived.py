@@ -10,10 +10,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import PurePosixPath
 from typing import Generic, NamedTuple, TypeVar
 
-from ringlog.tools.cli.records.file_jobs import names
-from ringlog.tools.cli.records.file_jobs.signs import has_copied_time
-from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
-from ringlog.tools.cli.records.folders import uncompressed
+from ringlog.services.files.folders import uncompressed
+from ringlog.services.files.jobs import names
+from ringlog.services.files.jobs.signs import has_copied_time
+from ringlog.services.files.jobs.snapshots import Snapshot
 
 T = TypeVar("T")
 

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, reworded
 from ringlog.client.jobs.positions import Position
-from ringlog.tools.cli.records.blocks import Block, Rows
-from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
-from ringlog.tools.cli.records.folders import CsvHeader
-from ringlog.tools.cli.records.input_files import InputFiles, ignore
-from ringlog.tools.cli.records.input_formats import InputFormat
-from ringlog.tools.cli.records.lines import chunks_of
+from ringlog.services.files.blocks import Block, Rows
+from ringlog.services.files.folders import CsvHeader
+from ringlog.services.files.formats.input_formats import InputFormat
+from ringlog.services.files.formats.lines import chunks_of
+from ringlog.services.files.input_files import InputFiles, ignore
+from ringlog.services.files.jobs.snapshots import Snapshot
 
 UNREADABLE = (InvalidArgument, RecordTooLarge)
 

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from ringlog.client.jobs.positions import Position, file_state
-from ringlog.tools.cli.records.folders import InputFile, inferred_type, texts_of
+from ringlog.services.files.folders import InputFile, inferred_type, texts_of
 
 
 def earlier_types(positions: Mapping[str, Position]) -> dict[str, str]:

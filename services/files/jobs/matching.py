@@ -14,14 +14,14 @@ from itertools import count
 from pathlib import Path
 
 from ringlog.client.jobs.positions import FileState, Position, file_state
-from ringlog.tools.cli.records.archives import DamagedArchive
-from ringlog.tools.cli.records.file_jobs import names
-from ringlog.tools.cli.records.file_jobs.archived import Deliveries, Delivery
-from ringlog.tools.cli.records.file_jobs.contents import UNREADABLE, Contents
-from ringlog.tools.cli.records.file_jobs.signs import Sign, Signs, has_copied_time
-from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
-from ringlog.tools.cli.records.file_jobs.tasks import UPLOAD_HINT, Plan, Rules, Task
-from ringlog.tools.cli.records.folders import uncompressed
+from ringlog.services.files.folders import uncompressed
+from ringlog.services.files.formats.archives import DamagedArchive
+from ringlog.services.files.jobs import names
+from ringlog.services.files.jobs.archived import Deliveries, Delivery
+from ringlog.services.files.jobs.contents import UNREADABLE, Contents
+from ringlog.services.files.jobs.signs import Sign, Signs, has_copied_time
+from ringlog.services.files.jobs.snapshots import Snapshot
+from ringlog.services.files.jobs.tasks import UPLOAD_HINT, Plan, Rules, Task
 
 _HOUR_NS = 3600 * 10**9
 

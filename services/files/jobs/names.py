@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from pathlib import PurePosixPath
 
-from ringlog.tools.cli.records.folders import ROTATION_SUFFIX, natural_order, uncompressed
+from ringlog.services.files.folders import ROTATION_SUFFIX, natural_order, uncompressed
 
 _COUNTER = re.compile(r"\.(0|[1-9][0-9]{0,2})")
 

@@ -8,9 +8,9 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from ringlog.client.jobs.positions import FileState
-from ringlog.tools.cli.records.file_jobs import names
-from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
-from ringlog.tools.cli.records.folders import uncompressed
+from ringlog.services.files.folders import uncompressed
+from ringlog.services.files.jobs import names
+from ringlog.services.files.jobs.snapshots import Snapshot
 
 
 class Sign(enum.IntEnum):

@@ -6,9 +6,9 @@ import io
 import os
 from typing import BinaryIO
 
+from ringlog.services.files.folders import InputFile
 from ringlog.storage.fs import libc
 from ringlog.storage.fs.cross_platform import open_shared, read_at, status_with_change_time
-from ringlog.tools.cli.records.folders import InputFile
 
 _COMPARED_BYTES = 256
 

@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError, some_of
 from ringlog.client.jobs.positions import Position
-from ringlog.tools.cli.records.file_jobs import names
-from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
-from ringlog.tools.cli.records.folders import CsvHeader
+from ringlog.services.files.folders import CsvHeader
+from ringlog.services.files.jobs import names
+from ringlog.services.files.jobs.snapshots import Snapshot
 
 UPLOAD_HINT = "add --min-age, or upload under a name that begins with _ and rename the file"
 

@@ -9,8 +9,8 @@ from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
+from ringlog.services.files.jobs.snapshots import Snapshot
 from ringlog.storage.portable import file_system_type
-from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
 
 if sys.platform == "linux":
     import fcntl

@@ -9,10 +9,10 @@ from copy import copy
 from itertools import count
 from unittest.mock import patch
 
+from ringlog.archive.restore import Choice, Restore
+from ringlog.archive.selection import Selection, find_archive
+from ringlog.archive.target import Target
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.restore import Choice, Restore
-from ringlog.copying.selection import Selection, find_archive
-from ringlog.copying.target import Target
 from tests.backup.workloads import WORKLOADS, between_reads, next_checkpoint, unreadable
 from tests.property.combined import checks, steps
 from tests.property.combined.steps import Run, step

@@ -6,9 +6,9 @@ from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.requests import LeaderRequest
 from ringlog.client.network.io_thread import Client
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.operations import Operation, run
 from ringlog.client.network.requests import AtBroker, Request, Response
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import TopicPartition

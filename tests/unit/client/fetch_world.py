@@ -19,8 +19,8 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.partition_state import FetchState
 from ringlog.client.fetch.requests import FetchLimits, LeaderRequest
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import Response
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,

@@ -5,10 +5,10 @@ import random
 import msgspec
 
 from ringlog.client.errors import BrokerError, ErrorInfo
+from ringlog.client.network.connections.pool import Close, Completed, Open, Send
+from ringlog.client.network.connections.traffic import TransferState
 from ringlog.client.network.network_client import NetworkClient
-from ringlog.client.network.pool import Close, Completed, Open, Send
 from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS, Request, Response, Route
-from ringlog.client.network.traffic import TransferState
 from ringlog.client.protocol import framing
 from ringlog.client.protocol.messages import (
     APIS,

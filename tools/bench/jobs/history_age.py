@@ -16,19 +16,19 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from ringlog.archive import lineage
+from ringlog.archive.catalogues import Catalogues
+from ringlog.archive.formats import Copy, Share, Span
+from ringlog.archive.selection import find_archive
+from ringlog.archive.span_editor import HEAD_ENTRIES, SpanEditor
+from ringlog.archive.span_tree import SpanTree
+from ringlog.archive.target import Batch, Chunk, Target, Topic
 from ringlog.broker.backup.uploader import PACK_BYTES, SPAN_PACKS
 from ringlog.client import BatchProducer
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying import lineage
-from ringlog.copying.catalogues import Catalogues
-from ringlog.copying.formats import Copy, Share, Span
-from ringlog.copying.selection import find_archive
-from ringlog.copying.span_editor import HEAD_ENTRIES, SpanEditor
-from ringlog.copying.span_tree import SpanTree
-from ringlog.copying.target import Batch, Chunk, Target, Topic
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench.outcome import Grid
 from ringlog.tools.bench.peers.driver import invalid

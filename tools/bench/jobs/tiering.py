@@ -14,12 +14,12 @@ from pathlib import Path
 from statistics import median
 from unittest.mock import patch
 
+from ringlog.archive.target import Batch, Chunk, Target, Topic
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.target import Batch, Chunk, Target, Topic
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench.bucket import KEYS, bucket_process
 from ringlog.tools.bench.cluster_processes import running_process

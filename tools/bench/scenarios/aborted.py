@@ -15,7 +15,7 @@ import msgspec
 import zmq
 
 from ringlog.client import Admin
-from ringlog.client.network.connection import HANDSHAKE_ID
+from ringlog.client.network.connections.connection import HANDSHAKE_ID
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER, AtLeader
 from ringlog.client.protocol import messages as m

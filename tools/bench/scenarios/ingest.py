@@ -22,7 +22,7 @@ import zmq
 
 from ringlog import __version__
 from ringlog.client import Admin
-from ringlog.client.network.connection import HANDSHAKE_ID, Connection
+from ringlog.client.network.connections.connection import HANDSHAKE_ID, Connection
 from ringlog.client.protocol.framing import decode_body, decode_response, encode_request
 from ringlog.client.protocol.messages import (
     APIS,

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from ringlog.client import Admin, AsyncBatchProducer, AsyncDelivery, BatchProducer, Delivery
 from ringlog.client.errors import RinglogError
-from ringlog.client.producer.batch import SLOT_OVERHEAD_BYTES
+from ringlog.client.producer.batching.batch import SLOT_OVERHEAD_BYTES
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import RecordMetadata
 from ringlog.tools.bench import baseline_write

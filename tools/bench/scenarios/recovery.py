@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from ringlog.client import Admin
-from ringlog.client.network.connection import HANDSHAKE_ID
+from ringlog.client.network.connections.connection import HANDSHAKE_ID
 from ringlog.client.protocol.framing import decode_body, decode_response, encode_request
 from ringlog.client.protocol.messages import (
     ACKS_ALL,

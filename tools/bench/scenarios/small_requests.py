@@ -13,7 +13,7 @@ import msgspec
 import zmq
 
 from ringlog.client import Admin
-from ringlog.client.network.connection import HANDSHAKE_ID
+from ringlog.client.network.connections.connection import HANDSHAKE_ID
 from ringlog.client.protocol.framing import decode_body, decode_response, encode_request
 from ringlog.client.protocol.messages import (
     APIS,

@@ -29,32 +29,34 @@ from ringlog.tools.bench.peers import pubsub as pubsub_bench
 from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.scenarios import (
     aborted,
-    backup,
     batches,
-    celery_tasks,
     cluster,
-    compaction,
     consume,
-    encryption,
     idle,
     ingest,
     latency,
     load,
-    mirror,
     produce,
-    queue,
     reads,
     record_shapes,
     recovery,
     replay,
     scale,
-    scheduled,
-    schemas,
     sends,
     services,
     small_requests,
     start,
     values,
+)
+from ringlog.tools.bench.scenarios.features import (
+    backup,
+    celery_tasks,
+    compaction,
+    encryption,
+    mirror,
+    queue,
+    scheduled,
+    schemas,
 )
 from ringlog.tools.cli.bench import options as shared
 from ringlog.tools.cli.bench.runner import scenario

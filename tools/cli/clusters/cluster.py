@@ -14,12 +14,12 @@ from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable, RinglogEr
 from ringlog.client.protocol.health import STUCK
 from ringlog.client.runtime.units import DURATION
 from ringlog.services.console.overview import balancer_of
-from ringlog.tools.cli import cluster_balance, replicas
-from ringlog.tools.cli import plan as plan_commands
+from ringlog.tools.cli.clusters import cluster_balance, replicas
+from ringlog.tools.cli.clusters import plan as plan_commands
+from ringlog.tools.cli.clusters.recover import recover
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
-from ringlog.tools.cli.recover import recover
 from ringlog.tools.cli.zookeeper import password as zookeeper_password
 from ringlog.tools.launch.cluster_command import local
 from ringlog.tools.launch.repeated_options import LastOne

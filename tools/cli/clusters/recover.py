@@ -20,10 +20,10 @@ from ringlog.client import Admin
 from ringlog.client.errors import BrokerError, DeadlineExceeded, NoBrokerReachable, RinglogError
 from ringlog.client.protocol.replicas import DigestReplicaResponse
 from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, PartitionInfo
+from ringlog.tools.cli.clusters.replicas import chosen_partitions
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option
 from ringlog.tools.cli.output import counted, escape_text, is_confirmed, say
-from ringlog.tools.cli.replicas import chosen_partitions
 
 REQUEST_TIMEOUT_MS = 10_000
 """Request timeout, which limits the wait for a broker that is permanently lost."""

@@ -13,7 +13,7 @@ from ringlog.client import Admin
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.topic_info import NOT_THERE, PartitionInfo, TopicInfo
 from ringlog.storage.shell import shell_command
-from ringlog.tools.cli.comparison import ComparedRange, Comparison, Digest
+from ringlog.tools.cli.clusters.comparison import ComparedRange, Comparison, Digest
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import bar, escape_text, print_json, say

@@ -5,11 +5,11 @@ from contextlib import closing
 
 import click
 
+from ringlog.archive.target import ImportRefused
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupRequest, BackupStatus, HistoryLoss
-from ringlog.copying.target import ImportRefused
-from ringlog.tools.cli.copying.backup_requests import POLL_S, ask, client_config, timeout_option
+from ringlog.tools.cli.copies.backup_requests import POLL_S, ask, client_config, timeout_option
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option
 from ringlog.tools.cli.output import counted, is_confirmed, print_json, say

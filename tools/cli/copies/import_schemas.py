@@ -5,18 +5,18 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from ringlog.archive.schemas import has_records
+from ringlog.archive.target import ImportRefused, Target
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.schemas import has_records
-from ringlog.copying.target import ImportRefused, Target
 from ringlog.tools.cli.options import require_extra
 from ringlog.tools.cli.output import counted, say
 
 if TYPE_CHECKING:
-    from ringlog.services.imports.kafka_import import KafkaImport
-    from ringlog.services.imports.registry_import import RegistryImport
+    from ringlog.services.kafka_import.importer import KafkaImport
+    from ringlog.services.kafka_import.registry_import import RegistryImport
 
 
 @dataclass
@@ -68,7 +68,7 @@ class Schemas:
         """Run an instance of the target's registry, beside any others, to check each id."""
         # Imported late, because they need the extra.
         from ringlog.schemas import SchemaRegistry
-        from ringlog.services.imports.registry_import import RegistryImport
+        from ringlog.services.kafka_import.registry_import import RegistryImport
         from ringlog.services.schema_registry.app import serving
 
         source = SchemaRegistry(url, credentials="")  # the target's key is not for the source

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ringlog.archive.target import Target, Topic
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
-from ringlog.copying.target import Target, Topic
-from ringlog.tools.cli.copying.import_schemas import Schemas
+from ringlog.tools.cli.copies.import_schemas import Schemas
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -31,7 +31,7 @@ from ringlog.tools.launch.repeated_options import AnyPattern, LastOne, LastServe
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 if TYPE_CHECKING:
-    from ringlog.services.imports.kafka_import import KafkaImport, TopicSummary
+    from ringlog.services.kafka_import.importer import KafkaImport, TopicSummary
 
 PASS_INTERVAL_S = 1
 PROGRESS_INTERVAL_S = 2
@@ -193,9 +193,9 @@ def _connected(
     is_patient: bool,
 ) -> Iterator[tuple["KafkaImport", Target]]:
     # Imported late, because they need the extra.
-    from ringlog.services.imports.kafka_connection import KafkaConnection, read_properties
-    from ringlog.services.imports.kafka_import import KafkaImport
-    from ringlog.services.imports.kafka_source import KafkaSource
+    from ringlog.services.kafka_import.connection import KafkaConnection, read_properties
+    from ringlog.services.kafka_import.importer import KafkaImport
+    from ringlog.services.kafka_import.source import KafkaSource
 
     settings = read_properties(properties) if properties else {}
     with (

@@ -4,13 +4,13 @@ from collections.abc import Iterator
 
 from msgspec.structs import astuple, replace
 
+from ringlog.archive.restore import Restore
+from ringlog.archive.selection import Selection
+from ringlog.archive.target import Target
 from ringlog.broker.security.rights import AccessRules, Need, Rights
 from ringlog.client.errors import some_of
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.access import DescribeAccessRequest, DescribeAccessResponse
-from ringlog.copying.restore import Restore
-from ringlog.copying.selection import Selection
-from ringlog.copying.target import Target
 from ringlog.registry.access import Operation, Resource, new_rule
 
 

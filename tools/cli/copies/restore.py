@@ -6,19 +6,19 @@ from contextlib import closing, contextmanager, suppress
 
 import click
 
+from ringlog.archive.formats import SKIP_HINT, time_of
+from ringlog.archive.restore import Choice, Restore
+from ringlog.archive.selection import Selection, find_archive
+from ringlog.archive.target import Target
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import RESTORE_REPORT_MS, BackupRequest
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.formats import SKIP_HINT, time_of
-from ringlog.copying.restore import Choice, Restore
-from ringlog.copying.selection import Selection, find_archive
-from ringlog.copying.target import Target
 from ringlog.storage.records.gaps import MAX_GAP
-from ringlog.tools.cli.copying.backup import checkpoint_options, progress_of
-from ringlog.tools.cli.copying.backup_requests import client_config
-from ringlog.tools.cli.copying.new_readers import warnings_about_readers
+from ringlog.tools.cli.copies.backup import checkpoint_options, progress_of
+from ringlog.tools.cli.copies.backup_requests import client_config
+from ringlog.tools.cli.copies.new_readers import warnings_about_readers
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say

@@ -10,9 +10,9 @@ from ringlog import __version__, speedups
 from ringlog.client import Admin
 from ringlog.client.cluster_info import BrokerInfo
 from ringlog.client.errors import AuthenticationFailed, NoBrokerReachable, RinglogError
-from ringlog.client.network.zmq_transport import HUNG_UP, NOT_A_BROKER
+from ringlog.client.network.connections.zmq_transport import HUNG_UP, NOT_A_BROKER
 from ringlog.client.runtime.config import bootstrap_addresses
-from ringlog.tools.cli.doctor_checks import (
+from ringlog.tools.cli.diagnosis.doctor_checks import (
     BrokerProbe,
     Check,
     Level,

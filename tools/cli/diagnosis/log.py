@@ -15,7 +15,7 @@ from ringlog.storage.fs.interface import Directory
 from ringlog.storage.integrity.findings import Finding, PartitionReport, Severity
 from ringlog.storage.integrity.offline_repair import refuse
 from ringlog.storage.journal.format import JOURNAL_NAME
-from ringlog.tools.cli import log_check, segment_dump
+from ringlog.tools.cli.diagnosis import log_check, segment_dump
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import json_option
 from ringlog.tools.cli.output import escape_text, print_json, progress, say

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
+from ringlog.services.files.json_records import json_record
 from ringlog.storage.errors import CorruptBatch, FileMissing
 from ringlog.storage.journal.format import JOURNAL_NAME
 from ringlog.storage.journal.replay import needed_entries
@@ -36,7 +37,6 @@ from ringlog.storage.segments.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_
 from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME
 from ringlog.storage.state.partition_identity import DELETED_SUFFIX, name_ending
 from ringlog.storage.types import NO_PRODUCER_ID
-from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.output import escape_bytes, json_line, timestamp_text
 
 BATCH_TITLE = (

@@ -25,7 +25,7 @@ import click
 
 from ringlog.client import Admin, Consumer, Record, TopicPartition
 from ringlog.client.consumer.config import OffsetReset
-from ringlog.client.consumer.time_range import RecordFilter
+from ringlog.client.consumer.replays.time_range import RecordFilter
 from ringlog.client.errors import (
     BrokerError,
     CorruptRecord,

@@ -11,13 +11,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import click
 
 from ringlog.client import Consumer
-from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.replays.replay import Replay
 from ringlog.client.errors import InvalidArgument, some_of
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime.log_throttle import LogThrottle
 from ringlog.client.runtime.units import DURATION
 from ringlog.client.tables.rows import RowParser, parse_json
+from ringlog.services.files.export.destination import COMPRESSORS, STANDARD_OUTPUT, opened
+from ringlog.services.files.export.folder import folder_warning
+from ringlog.services.files.export.writers import WRITERS, Export, Layout
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -30,9 +33,6 @@ from ringlog.tools.cli.options import (
     time_ms,
 )
 from ringlog.tools.cli.output import bar_on_demand, counted, say
-from ringlog.tools.cli.records.export_files import COMPRESSORS, STANDARD_OUTPUT, opened
-from ringlog.tools.cli.records.export_folder import folder_warning
-from ringlog.tools.cli.records.export_formats import WRITERS, Export, Layout
 from ringlog.tools.cli.start_order import retry_outages
 from ringlog.tools.launch.signals import interruptible
 

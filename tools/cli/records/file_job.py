@@ -12,24 +12,18 @@ from msgspec.structs import replace
 from ringlog.client.errors import InvalidArgument, RinglogError, reworded, some_of
 from ringlog.client.jobs.positions import FileState, file_state
 from ringlog.client.jobs.writer import STEP_BYTES, JobWriter, Step
+from ringlog.services.files.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
+from ringlog.services.files.blocks import Block, with_headers
+from ringlog.services.files.folders import InputFile
+from ringlog.services.files.formats.archives import DamagedArchive
+from ringlog.services.files.input_files import InputFiles
+from ringlog.services.files.jobs.contents import UNREADABLE, Contents, Resumed, advanced, resume
+from ringlog.services.files.jobs.field_types import earlier_types, type_warnings
+from ringlog.services.files.jobs.matching import match
+from ringlog.services.files.jobs.snapshots import FileChanged, snapshot_of
+from ringlog.services.files.jobs.tasks import UPLOAD_HINT, Rules, Task, paths_of
+from ringlog.services.files.jobs.uploads import Uploads, age_s
 from ringlog.tools.cli.output import counted, say
-from ringlog.tools.cli.records.archives import DamagedArchive
-from ringlog.tools.cli.records.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
-from ringlog.tools.cli.records.blocks import Block, with_headers
-from ringlog.tools.cli.records.file_jobs.contents import (
-    UNREADABLE,
-    Contents,
-    Resumed,
-    advanced,
-    resume,
-)
-from ringlog.tools.cli.records.file_jobs.field_types import earlier_types, type_warnings
-from ringlog.tools.cli.records.file_jobs.matching import match
-from ringlog.tools.cli.records.file_jobs.snapshots import FileChanged, snapshot_of
-from ringlog.tools.cli.records.file_jobs.tasks import UPLOAD_HINT, Rules, Task, paths_of
-from ringlog.tools.cli.records.file_jobs.uploads import Uploads, age_s
-from ringlog.tools.cli.records.folders import InputFile
-from ringlog.tools.cli.records.input_files import InputFiles
 from ringlog.tools.cli.records.tombstones import warn_about_tombstones
 
 IDLE_S = 3600

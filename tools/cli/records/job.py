@@ -10,6 +10,7 @@ from ringlog.client.errors import InvalidArgument, UnknownTopic
 from ringlog.client.jobs.positions import Position, file_state, read_positions
 from ringlog.client.jobs.writer import JobWriter
 from ringlog.client.protocol.owned_topics import JOBS_SUFFIX
+from ringlog.services.files.formats.lines import listed
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
     bootstrap_option,
@@ -17,7 +18,6 @@ from ringlog.tools.cli.options import (
     open_admin,
 )
 from ringlog.tools.cli.output import print_json, print_table, say
-from ringlog.tools.cli.records.lines import listed
 
 
 @click.group(name="job")

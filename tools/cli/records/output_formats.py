@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from ringlog.client import Record
 from ringlog.client.errors import InvalidArgument
-from ringlog.tools.cli.json_records import json_record
+from ringlog.services.files.json_records import json_record
 from ringlog.tools.cli.options import parse_separator
 from ringlog.tools.cli.output import escape_bytes, json_line, say, timestamp_text
 

@@ -9,9 +9,9 @@ from contextlib import contextmanager
 import click
 from click.core import ParameterSource
 
+from ringlog.services.files.input_files import STDIN, InputFiles, ignore
 from ringlog.storage import shell
 from ringlog.tools.cli.output import bar, counted, escape_text, say
-from ringlog.tools.cli.records.input_files import STDIN, InputFiles, ignore
 
 PROGRESS_INTERVAL_S = 10
 

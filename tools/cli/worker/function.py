@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from ringlog.client import BadRecords, Record, RejectRecord
-from ringlog.client.consumer.batch_scheduler import check_batch_handler
+from ringlog.client.consumer.handlers.batch_scheduler import check_batch_handler
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.batches import is_unchanged
 from ringlog.client.runtime.current_records import current_records

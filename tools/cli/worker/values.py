@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.runtime.typed_values import typed_deserializer
+from ringlog.client.values.typed_values import typed_deserializer
 from ringlog.envelope import Envelope
 from ringlog.tools.cli.worker.function import Function
 

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 from ringlog.broker.config.endpoint import Endpoint, parse_endpoint, parse_zookeeper
-from ringlog.tools.cli.doctor_checks import BrokerProbe, Check, Level
+from ringlog.tools.cli.diagnosis.doctor_checks import BrokerProbe, Check, Level
 
 TIMEOUT_S = 2.0
 _MAX_RESPONSE_BYTES = 4096

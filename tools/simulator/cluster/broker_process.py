@@ -28,13 +28,13 @@ from ringlog.registry.model import BrokerInfo
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import BrokerId, Buffer
 from ringlog.tools.simulator.clock import Clock
-from ringlog.tools.simulator.cluster.client_network import ClientNetwork
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.internal_client import SimulatedInternalClient
+from ringlog.tools.simulator.cluster.links.client_network import ClientNetwork
+from ringlog.tools.simulator.cluster.links.network import Frames
+from ringlog.tools.simulator.cluster.links.peer_network import PeerNetwork, SimulatedPeerLinks
 from ringlog.tools.simulator.cluster.model_registry import ModelRegistry
-from ringlog.tools.simulator.cluster.network import Frames
-from ringlog.tools.simulator.cluster.peer_network import PeerNetwork, SimulatedPeerLinks
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
 from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed, VirtualRuntime

@@ -4,20 +4,20 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Protocol, cast
 
-from ringlog.client.network.connection import read_response
+from ringlog.client.network.connections.connection import read_response
+from ringlog.client.network.connections.probe import ProbeState
+from ringlog.client.network.connections.traffic import TransferState
+from ringlog.client.network.connections.zmq_transport import Transport
 from ringlog.client.network.engine import Agent, Engine
 from ringlog.client.network.io_thread import Client
-from ringlog.client.network.probe import ProbeState
 from ringlog.client.network.requests import Request
-from ringlog.client.network.traffic import TransferState
-from ringlog.client.network.zmq_transport import Transport
 from ringlog.client.protocol.messages import FetchResponse
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.clock import Clock
-from ringlog.tools.simulator.cluster.client_network import ClientNetwork, Connection
 from ringlog.tools.simulator.cluster.events import EventLoop, Kind
-from ringlog.tools.simulator.cluster.network import Frames
+from ringlog.tools.simulator.cluster.links.client_network import ClientNetwork, Connection
+from ringlog.tools.simulator.cluster.links.network import Frames
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
 

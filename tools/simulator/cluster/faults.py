@@ -19,8 +19,8 @@ from ringlog.tools.simulator.cluster.broker_process import (
     RESERVE_BYTES,
     BrokerProcess,
 )
+from ringlog.tools.simulator.cluster.checks.durable_view import durable_state
 from ringlog.tools.simulator.cluster.corruption import flip
-from ringlog.tools.simulator.cluster.durable_view import durable_state
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call
 

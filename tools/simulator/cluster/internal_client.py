@@ -14,9 +14,9 @@ from ringlog.client.network.paths import Paths
 from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
-from ringlog.tools.simulator.cluster.client_network import ClientNetwork
 from ringlog.tools.simulator.cluster.client_process import ClientObserver, ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
+from ringlog.tools.simulator.cluster.links.client_network import ClientNetwork
 from ringlog.tools.simulator.cluster.process import Process
 
 THREAD_HANDOFF_US = 20

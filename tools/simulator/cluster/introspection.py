@@ -11,7 +11,7 @@ from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.state.group import Groups
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.raft_group import RaftGroup
-from ringlog.client.network.connection import ConnectionState
+from ringlog.client.network.connections.connection import ConnectionState
 from ringlog.client.network.network_client import NetworkClient
 from ringlog.replication.raft import Raft
 from ringlog.storage.types import Position

@@ -13,7 +13,7 @@ import msgspec
 
 from ringlog.broker.runtime.flusher import MARKS_INTERVAL_S
 from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
-from ringlog.tools.simulator.cluster.group_options import GroupPlan, draw_group
+from ringlog.tools.simulator.cluster.groups.group_options import GroupPlan, draw_group
 
 FAULT_KINDS: Final = (
     "kill", "power-cut", "blackout", "crash-inside", "stop", "pause", "cut", "one-way", "clog",

@@ -16,10 +16,10 @@ from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.requests import FetchLimits
 from ringlog.client.health import Health
 from ringlog.client.network.requests import AtLeader, Request, Response
-from ringlog.client.producer.accumulator import Accumulator, Record, Topic
+from ringlog.client.producer.batching.accumulator import Accumulator, Record, Topic
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
-from ringlog.client.producer.io_driver import ProducerAgent
+from ringlog.client.producer.sending.io_driver import ProducerAgent
 from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,
@@ -33,7 +33,7 @@ from ringlog.storage.types import NO_TIMESTAMP, TopicPartition
 from ringlog.tools.history.checker import History
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.full_scan import check_fetcher
+from ringlog.tools.simulator.cluster.groups.full_scan import check_fetcher
 
 ACKS: dict[int, Literal[0, 1, "all"]] = {0: 0, 1: 1, -1: "all"}
 DELIVERY_MS = 20_000

@@ -15,17 +15,17 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from ringlog.copying import formats
-from ringlog.copying.formats import Copy, Span
-from ringlog.copying.lineage import checksum_of
-from ringlog.copying.packs import decode_pack
+from ringlog.archive import formats
+from ringlog.archive.formats import Copy, Span
+from ringlog.archive.lineage import checksum_of
+from ringlog.archive.packs import decode_pack
 from ringlog.registry.history import HistoryRecord
 from ringlog.replication.entries import decode_log_start
 from ringlog.storage.records.batch import BatchHeader, iter_batches, read_header
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.clock import EPOCH_MS
-from ringlog.tools.simulator.cluster.invariants import batch_of
+from ringlog.tools.simulator.cluster.checks.invariants import batch_of
 from ringlog.tools.simulator.tiering.options import DAY_MS, TOPIC
 from ringlog.tools.simulator.violation import Violation
 

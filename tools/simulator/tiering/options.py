@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.registry.history import ENABLE
-from ringlog.tools.simulator.cluster.group_options import draw_group
+from ringlog.tools.simulator.cluster.groups.group_options import draw_group
 from ringlog.tools.simulator.cluster.options import Options, Topic, draw_options
 
 TOPIC: Final = "t0"

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from ringlog.archive import formats, lineage
 from ringlog.client.protocol.backup import BackupRequest
-from ringlog.copying import formats, lineage
 
 if TYPE_CHECKING:
     from ringlog.tools.simulator.tiering.world import TieredWorld

@@ -12,15 +12,15 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 
+from ringlog.archive import span_editor
 from ringlog.broker.backup import uploader
 from ringlog.broker.tiering.local_retention import unfinished_deletion
-from ringlog.copying import span_editor
 from ringlog.registry.history import ENABLE
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.faults import FaultInjector
-from ringlog.tools.simulator.cluster.group_model import Key
+from ringlog.tools.simulator.cluster.groups.group_model import Key
 from ringlog.tools.simulator.cluster.workload import Reader
 from ringlog.tools.simulator.cluster.world import BOOT_US, RECOVERY_TIMEOUT_US, ClusterWorld
 from ringlog.tools.simulator.disk.crash_images import CrashMode

@@ -21,7 +21,11 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import History
 from ringlog.tools.history.transactions import COMMITTED, TransactionHistory
-from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent, replicas_of
+from ringlog.tools.simulator.cluster.checks.liveness import (
+    describe_pending,
+    is_quiescent,
+    replicas_of,
+)
 from ringlog.tools.simulator.cluster.options import BAD_DISKS, DAMAGE, Options, Topic, draw_options
 from ringlog.tools.simulator.cluster.workload import EndOffsetPoller, Reader
 from ringlog.tools.simulator.cluster.world import LIGHT_SEND_MS, RECOVERY_TIMEOUT_US, ClusterWorld

@@ -8,7 +8,7 @@ from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.errors import InvalidArgument
 
 if TYPE_CHECKING:
-    from ringlog.client.consumer.tables.batches import Table
+    from ringlog.client.consumer.replays.tables.batches import Table
 
 
 def table_for(topic: str, fields: object, config: ConsumerConfig) -> "Table":
@@ -17,7 +17,7 @@ def table_for(topic: str, fields: object, config: ConsumerConfig) -> "Table":
         raise InvalidArgument(
             "replay_arrow() needs pyarrow", hint=f"run {install_command('arrow')}"
         )
-    from ringlog.client.consumer.tables.batches import FieldTable, Table
+    from ringlog.client.consumer.replays.tables.batches import FieldTable, Table
     from ringlog.client.tables.rows import RowParser
 
     if fields is False:

@@ -7,7 +7,7 @@ from ringlog.client.errors import InvalidRequest
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
 from tests.faults.brokers import FIRST, Brokers
-from tests.unit.broker.handlers.test_cluster import describe
+from tests.unit.broker.handlers.admin.test_cluster import describe
 from tests.unit.broker.plans_bench import apply, cancel, four_brokers, plan, send_apply, state
 from tests.unit.broker.replicated import Replicated
 

@@ -9,7 +9,7 @@ import pytest
 
 from ringlog.broker.groups.ack_handler import HIGH_WATERMARK_WAIT_MS
 from ringlog.broker.groups.context import CoordinatorContext
-from ringlog.broker.groups.dead_letter_writer import MAX_BACKOFF_MS
+from ringlog.broker.groups.dead_letters.writer import MAX_BACKOFF_MS
 from ringlog.broker.groups.log import GroupLog
 from ringlog.broker.groups.log_ends import BRIEF_WAIT_MS, Key, LatestEnd, LatestEnds, LogEndTracker
 from ringlog.broker.groups.state.commands import (

@@ -14,8 +14,8 @@ from ringlog.broker.network.connections import (
     IDENTIFY_TIMEOUT_MS,
     Connections,
 )
-from ringlog.client.network.connection import Connection
-from ringlog.client.network.traffic import TcpCounters
+from ringlog.client.network.connections.connection import Connection
+from ringlog.client.network.connections.traffic import TcpCounters
 from tests.unit.broker.socket_bench import is_closed_by_peer
 from tests.unit.no_descriptors import no_descriptors
 

@@ -12,7 +12,7 @@ from ringlog.broker.network.read_ahead import (
     CheckPacer,
     ReadAhead,
 )
-from ringlog.client.network.traffic import wire_bytes
+from ringlog.client.network.connections.traffic import wire_bytes
 
 LIMIT = 1_000_000
 PEER = b"peer"

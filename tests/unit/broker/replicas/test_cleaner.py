@@ -13,7 +13,7 @@ from ringlog.client.protocol.replicas import DigestReplicaRequest, DigestReplica
 from ringlog.storage.records.batch import HEADER_SIZE, pack_header, read_header
 from ringlog.storage.records.compression import CODEC_LZ4
 from ringlog.storage.segments.segment import segment_name
-from ringlog.tools.cli.comparison import Comparison
+from ringlog.tools.cli.clusters.comparison import Comparison
 from ringlog.tools.simulator.disk.files import Call
 from tests.fixtures.compaction import batches_of, latest_values, records_of
 from tests.unit.broker.core_bench import Bench, batch

@@ -18,7 +18,7 @@ from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.faults.brokers import FIRST, LAST, VALUES, Brokers, served
 from tests.unit.broker import plans_bench
 from tests.unit.broker.core_bench import NOW_MS
-from tests.unit.broker.handlers.test_replica_recovery import force
+from tests.unit.broker.handlers.admin.test_replica_recovery import force
 
 DAMAGED_AT = 5_000
 THIRD = f"t-0/{segment_name(Offset(4))}"

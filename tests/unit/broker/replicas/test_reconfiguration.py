@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from tests.faults.brokers import Brokers
-from tests.unit.broker.handlers.test_replica_recovery import force
+from tests.unit.broker.handlers.admin.test_replica_recovery import force
 from tests.unit.broker.plans_bench import (
     apply,
     cancel,

@@ -14,7 +14,7 @@ from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import Offset
 from tests.faults.brokers import FIRST, VALUES, Brokers
 from tests.unit.broker.core_bench import batch
-from tests.unit.broker.handlers.test_replica_recovery import force
+from tests.unit.broker.handlers.admin.test_replica_recovery import force
 from tests.unit.broker.plans_bench import apply, cancel, current_assignment, plan, send_apply, state
 
 SLOWLY = 65_536

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from ringlog.archive.archive import Unreadable
 from ringlog.broker.runtime.error_codes import TABLE, broker_error, is_known
 from ringlog.client import errors as wire
-from ringlog.copying.archive import Unreadable
 from ringlog.registry import errors as registry
 from ringlog.storage import errors as storage
 from ringlog.storage.segments.scan import BrokenChain

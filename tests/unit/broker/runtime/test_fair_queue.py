@@ -5,8 +5,8 @@ from unittest import mock
 
 import pytest
 
-from ringlog.broker.handlers import offsets
-from ringlog.broker.handlers.offsets import SEARCHES_PER_JOB
+from ringlog.broker.handlers.fetching import offsets
+from ringlog.broker.handlers.fetching.offsets import SEARCHES_PER_JOB
 from ringlog.client.errors import Busy, OffsetOutOfRange
 from ringlog.client.network.requests import API_OF
 from ringlog.client.protocol import messages as m

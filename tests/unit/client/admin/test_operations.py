@@ -16,9 +16,9 @@ from ringlog.client.errors import (
     RinglogError,
     UnknownTopic,
 )
-from ringlog.client.network.metadata_refresh import ELECTION_MS
 from ringlog.client.network.operations import Steps, T
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response, Route
+from ringlog.client.network.routing.metadata_refresh import ELECTION_MS
 from ringlog.client.protocol.messages import (
     CreateTopicRequest,
     CreateTopicResponse,

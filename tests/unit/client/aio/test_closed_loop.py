@@ -14,7 +14,8 @@ from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio import waiting
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.errors import ClientClosed, InvalidArgument
-from ringlog.client.network import shutdown, zmq_transport
+from ringlog.client.network import shutdown
+from ringlog.client.network.connections import zmq_transport
 from tests.fixtures.waiting import collect_garbage
 from tests.unit.client.scripted_broker import ScriptedBroker
 

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.callback_watch import CallbackWatch
 from ringlog.client.producer.delivery import RecordMetadata
 from tests.looped import looped

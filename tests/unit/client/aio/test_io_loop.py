@@ -19,9 +19,9 @@ from ringlog.client.errors import (
     RinglogError,
     UnsupportedVersion,
 )
+from ringlog.client.network.connections.zmq_transport import Transport
 from ringlog.client.network.engine import MESSAGES_PER_ITERATION, monotonic_ms
 from ringlog.client.network.requests import ANY_BROKER, AtAddress, AtLeader, Request, Response
-from ringlog.client.network.zmq_transport import Transport
 from ringlog.client.protocol.messages import (
     ApiKey,
     InitProducerIdRequest,

@@ -95,7 +95,7 @@ async def test_close_stores_acknowledgements_that_need_several_requests(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "ringlog.client.group.ack_outbox.CHUNK_BYTES", 500
+        "ringlog.client.group.acks.ack_outbox.CHUNK_BYTES", 500
     )  # fits one or two acknowledgements
     with world.consumer() as consumer:
         for record in consumer.poll(FAR_S):

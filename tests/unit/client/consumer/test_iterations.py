@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 
 from ringlog.client.consumer.iterations import Iteration, replace_abandoned
-from tests.unit.client.group.test_in_flight import record
+from tests.unit.client.group.acks.test_in_flight import record
 
 
 @dataclass(eq=False)

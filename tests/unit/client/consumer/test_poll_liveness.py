@@ -11,8 +11,8 @@ import pytest
 from ringlog.client.consumer import poll_liveness
 from ringlog.client.consumer.poll_liveness import PollLiveness
 from ringlog.client.fetch.io_driver import FetchAgent
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.group.health import health_in_group
-from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.health import Health
 from ringlog.client.protocol.groups import FAILING, LEAVING, GroupHeartbeatRequest
 from ringlog.client.record import Record

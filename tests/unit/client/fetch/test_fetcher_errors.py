@@ -20,7 +20,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.fetcher import BeyondEnd, Lost
 from ringlog.client.fetch.health import health_of
 from ringlog.client.fetch.partition_state import FetchStatus
-from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol.messages import (
     EARLIEST,
     FetchResult,

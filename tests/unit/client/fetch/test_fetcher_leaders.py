@@ -3,8 +3,8 @@
 from ringlog.client.errors import Busy, NoBrokerReachable, NotLeader
 from ringlog.client.fetch.fetcher import LeaderTracker, backoff_over
 from ringlog.client.fetch.partition_state import FetchState
-from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.redirects import MAX_HOPS
+from ringlog.client.network.routing.metadata import MetadataCache
+from ringlog.client.network.routing.redirects import MAX_HOPS
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import metadata_of
 

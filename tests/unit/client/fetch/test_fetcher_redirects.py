@@ -5,7 +5,7 @@ import random
 from ringlog.client.errors import LeaderNotAvailable, NoBrokerReachable
 from ringlog.client.fetch.health import health_of
 from ringlog.client.fetch.requests import LeaderRequest
-from ringlog.client.network.redirects import MAX_HOPS
+from ringlog.client.network.routing.redirects import MAX_HOPS
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     FetchRequest,

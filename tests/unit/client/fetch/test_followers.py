@@ -7,8 +7,8 @@ import pytest
 from ringlog.client import errors
 from ringlog.client.consumer.config import MIB, ConsumerConfig
 from ringlog.client.fetch.followers import HELD_BACK_MS, MAX_AVOIDED_MS
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import Response
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol import messages as m
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import TopicPartition

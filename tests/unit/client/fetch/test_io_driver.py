@@ -14,7 +14,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.fetch.health import health_of
 from ringlog.client.fetch.partition_state import ARRIVING_GRACE_MS, FetchStatus
-from ringlog.client.network import flow_control
+from ringlog.client.network.connections import flow_control
 from ringlog.client.network.requests import LEADER_CHECK_MS, AtBroker, Response
 from ringlog.client.protocol.messages import (
     EARLIEST,

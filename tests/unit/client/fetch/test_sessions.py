@@ -8,7 +8,7 @@ from ringlog.client.fetch.fetcher import SESSION_RETRY_MS
 from ringlog.client.fetch.health import health_of
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol import messages as m
-from ringlog.tools.simulator.cluster.full_scan import check_fetcher
+from ringlog.tools.simulator.cluster.groups.full_scan import check_fetcher
 from tests.unit.client.fetch_world import LIMITS, UUID, FetchWorld
 
 

@@ -8,11 +8,11 @@ from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
 from ringlog.client.fetch.requests import LeaderRequest
-from ringlog.client.group.coordinator_client import CoordinatorRequest
-from ringlog.client.group.membership import Member
-from ringlog.client.group.rebalance_listener import Notice
-from ringlog.client.network.metadata import MetadataCache
+from ringlog.client.group.joining.coordinator_client import CoordinatorRequest
+from ringlog.client.group.joining.membership import Member
+from ringlog.client.group.joining.rebalance_listener import Notice
 from ringlog.client.network.requests import Response
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol.groups import AcquireRequest, GroupHeartbeatRequest, GroupSettings
 from ringlog.client.protocol.messages import (
     EARLIEST,
@@ -25,7 +25,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
-from ringlog.tools.simulator.cluster.full_scan import ScannedCore
+from ringlog.tools.simulator.cluster.groups.full_scan import ScannedCore
 from tests.unit.client.fetch_world import LIMITS, Leader, metadata_of
 from tests.unit.client.group.scripted_coordinator import UUID, Coordinator
 

@@ -3,7 +3,7 @@
 from types import SimpleNamespace
 from typing import cast
 
-from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, IdleSemaphore
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.leases import LeaseBacklog
 from ringlog.client.group.member import GroupCore

@@ -3,8 +3,8 @@
 import pytest
 
 from ringlog.client.fetch.partition_state import FetchState
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.assigned_partition import AssignedPartition
-from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.protocol.groups import (
     NACK,

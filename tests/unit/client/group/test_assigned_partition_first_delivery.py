@@ -3,8 +3,8 @@
 import pytest
 
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.group.assigned_partition import AssignedPartition
-from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.protocol.groups import NACK, REJECT, LedgerView
 from ringlog.client.protocol.messages import LATEST
 from tests.unit.client.group.group_world import ZERO, joined

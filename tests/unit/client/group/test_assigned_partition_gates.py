@@ -1,6 +1,6 @@
 """A stopped partition uses no buffer space, and resumes when the cause is gone."""
 
-from ringlog.client.group.ack_outbox import PROGRESS_CHECK_MS
+from ringlog.client.group.acks.ack_outbox import PROGRESS_CHECK_MS
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 
 

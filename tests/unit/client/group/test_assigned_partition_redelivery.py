@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.protocol.groups import NACK, REJECT, RELEASED, Retry
 from tests.unit.client.group.group_world import ZERO

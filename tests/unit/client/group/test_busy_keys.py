@@ -1,7 +1,7 @@
 """The limits on records that wait for a busy key. Here all records have the same key."""
 
 from ringlog.client.fetch.deferred import RECORD_BYTES
-from ringlog.client.group import crowding
+from ringlog.client.group import busy_keys
 from ringlog.client.protocol.groups import NACK
 from tests.unit.client.group.group_world import joined
 
@@ -40,7 +40,7 @@ def test_partition_stops_at_half_of_the_memory_and_continues_when_a_tenth_is_fre
 
 
 def test_records_that_arrive_alone_are_limited(monkeypatch):
-    monkeypatch.setattr(crowding, "MAX_BLOCKS", 150)
+    monkeypatch.setattr(busy_keys, "MAX_BLOCKS", 150)
     world, client = busy_member(1)
     for _ in range(160):
         arrive(world, client, 1)

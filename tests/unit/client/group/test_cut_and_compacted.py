@@ -13,7 +13,7 @@ import pytest
 from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
 from ringlog.client.fetch.requests import FetchLimits
-from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.group.redelivery.range_reader import RangeReader
 from ringlog.client.runtime.backoff import Backoff

@@ -3,9 +3,9 @@
 import pytest
 
 from ringlog.client.errors import Busy, DiskFull, InvalidGroup, OffsetOutOfRange
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.group.health import health_in_group, range_fetch_states
-from ringlog.client.group.membership import Health as Told
-from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.joining.membership import Health as Told
 from ringlog.client.health import Health
 from ringlog.client.network.requests import LEADER_CHECK_MS
 from ringlog.client.protocol.groups import (

@@ -8,12 +8,12 @@ import pytest
 
 from ringlog.client.errors import GroupTaken
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.aborts import Aborts
-from ringlog.client.group.coordinator_client import CoordinatorRequest
-from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.io_driver import GroupAgent
+from ringlog.client.group.joining.coordinator_client import CoordinatorRequest
+from ringlog.client.group.joining.rebalance_listener import Callbacks, Notice
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.rebalance_listener import Callbacks, Notice
+from ringlog.client.group.redelivery.aborted_transactions import Aborts
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import ANY_BROKER, Response
 from ringlog.client.protocol.messages import MetadataRequest

@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.client.errors import Busy
-from ringlog.client.group.coordinator_client import BACKOFF_MS, CoordinatorRequest
+from ringlog.client.group.joining.coordinator_client import BACKOFF_MS, CoordinatorRequest
 from ringlog.client.group.leases import ACQUIRE_RECORDS, LeaseAcquirer
 from ringlog.client.group.member import MAX_TICK_SHIFT_MS, TICK_MS
 from ringlog.client.network.requests import Response

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler
 from ringlog.client.group.leases import (
     ACQUIRE_RECORDS,
     FORGET_MS,

@@ -10,9 +10,9 @@ from ringlog.client.errors import (
     InvalidGroup,
     UnknownTopic,
 )
-from ringlog.client.group.ack_outbox import AHEAD_MS, REPORT_AHEAD
+from ringlog.client.group.acks.ack_outbox import AHEAD_MS, REPORT_AHEAD
+from ringlog.client.group.joining.membership import MemberState
 from ringlog.client.group.member import REVOKE_TIMEOUT_MS
-from ringlog.client.group.membership import MemberState
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import (
     REJECT,

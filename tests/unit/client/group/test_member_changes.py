@@ -6,7 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from ringlog.client.errors import Busy
-from ringlog.client.group.membership import Revoked
+from ringlog.client.group.joining.membership import Revoked
 from ringlog.client.protocol.groups import Grant, LedgerView
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
 

@@ -5,8 +5,8 @@ from collections.abc import Collection
 import pytest
 
 from ringlog.client.fetch.partition_state import Chunk, FetchedData, FetchState
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.assigned_partition import AssignedPartition
-from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.poison_isolation import PoisonIsolation
 from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.protocol.groups import (

@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler
 from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.group.processing_limits import (
     HINT,

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.fetch.deserializing import DeserializerMonitor
-from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.group.watchdog import DeserializerWatchdog
 from ringlog.client.protocol.groups import PartitionSet
 from tests.unit.client.group.group_world import joined

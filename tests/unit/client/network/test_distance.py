@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client.network.pool import DISTANT_MS
+from ringlog.client.network.connections.pool import DISTANT_MS
 from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.protocol.messages import MetadataRequest
 from tests.unit.client.session_world import SessionWorld

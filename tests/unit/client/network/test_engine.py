@@ -8,10 +8,10 @@ from typing import cast
 import pytest
 
 from ringlog.client.errors import ClientClosed, NoBrokerReachable, RinglogError
+from ringlog.client.network.connections.probe import ProbeResult, ProbeState
+from ringlog.client.network.connections.zmq_transport import HUNG_UP, Transport, TransportFactory
 from ringlog.client.network.engine import MESSAGES_PER_ITERATION, Engine, closed_error
-from ringlog.client.network.probe import ProbeResult, ProbeState
 from ringlog.client.network.requests import ANY_BROKER, Request, Response
-from ringlog.client.network.zmq_transport import HUNG_UP, Transport, TransportFactory
 from ringlog.client.protocol.messages import ApiKey, InitProducerIdRequest
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer

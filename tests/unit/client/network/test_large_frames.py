@@ -4,7 +4,7 @@ import weakref
 
 import zmq
 
-from ringlog.client.network.zmq_transport import LARGE_BYTES, ReceivedFrames
+from ringlog.client.network.connections.zmq_transport import LARGE_BYTES, ReceivedFrames
 
 
 def test_a_frame_is_not_freed_by_the_thread_that_drops_its_last_view():

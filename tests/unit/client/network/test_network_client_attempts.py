@@ -3,8 +3,8 @@
 import random
 
 from ringlog.client.errors import NoBrokerReachable
+from ringlog.client.network.connections.pool import Completed, Send
 from ringlog.client.network.network_client import RequestTracker
-from ringlog.client.network.pool import Completed, Send
 from ringlog.client.network.request_timeouts import no_transit
 from ringlog.client.network.requests import ANY_BROKER, Request
 from ringlog.client.protocol.groups import GroupHeartbeatRequest

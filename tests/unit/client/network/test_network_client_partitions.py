@@ -12,9 +12,9 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.network.metadata_refresh import ELECTION_POLLS
 from ringlog.client.network.partition_read import partition_read
 from ringlog.client.network.requests import AtLeader
+from ringlog.client.network.routing.metadata_refresh import ELECTION_POLLS
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.messages import ApiKey, InitProducerIdRequest, InitProducerIdResponse
 from tests.unit.client.session_world import SessionWorld, ready

@@ -2,9 +2,9 @@
 
 import pytest
 
+from ringlog.client.network.connections.traffic import TransferState
 from ringlog.client.network.request_timeouts import TRANSFER_CHECK_MS
 from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Request
-from ringlog.client.network.traffic import TransferState
 from ringlog.client.protocol.groups import (
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,

@@ -6,7 +6,7 @@ import weakref
 import pytest
 
 from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.callback_watch import CallbackWatch
 from ringlog.client.producer.delivery import Delivery, RecordMetadata
 

@@ -3,9 +3,9 @@
 import pytest
 
 from ringlog.client.errors import Busy, LeaderNotAvailable, RinglogError
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.failures import outcome_unknown, timeout_error
-from ringlog.client.producer.partition_queue import PartitionQueue
+from ringlog.client.producer.sending.partition_queue import PartitionQueue
 from tests.unit.client.producer_world import World
 
 

@@ -5,10 +5,10 @@ import pytest
 from ringlog.client.errors import Busy, DiskFull, NoBrokerReachable
 from ringlog.client.health import Health
 from ringlog.client.network.requests import LEADER_CHECK_MS
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.failures import timeout_error
 from ringlog.client.producer.health import producer_health
-from ringlog.client.producer.partition_queue import PartitionQueue
+from ringlog.client.producer.sending.partition_queue import PartitionQueue
 from ringlog.storage.records.codec import EncodedRecords
 from tests.unit.client.producer_world import World
 

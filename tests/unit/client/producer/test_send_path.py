@@ -21,7 +21,7 @@ from ringlog.client.errors import (
 from ringlog.client.network.engine import forked_error
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import Response
-from ringlog.client.producer.accumulator import ANY_PARTITION, Record, Topic
+from ringlog.client.producer.batching.accumulator import ANY_PARTITION, Record, Topic
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error

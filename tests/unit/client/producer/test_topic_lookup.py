@@ -49,7 +49,7 @@ async def test_only_the_most_recent_unknown_topics_are_cached(
     broker: ScriptedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ringlog.client.producer.topic_lookup.MAX_CACHED", 2)
-    monkeypatch.setattr("ringlog.client.network.metadata.MAX_MISSING", 2)
+    monkeypatch.setattr("ringlog.client.network.routing.metadata.MAX_MISSING", 2)
     async with AsyncBatchProducer(broker.address) as producer:
         for name in "abcbd":
             with pytest.raises(UnknownTopic):

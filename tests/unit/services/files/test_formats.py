@@ -9,9 +9,9 @@ import uuid
 import pytest
 
 from ringlog.client import Admin, BatchProducer
+from ringlog.services.files.formats import lines
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.records import lines
 from tests.fixtures.broker import InProcessBroker
 
 ALL = ("--from-beginning", "--until-end")

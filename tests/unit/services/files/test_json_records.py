@@ -3,7 +3,7 @@
 import base64
 import json
 
-from ringlog.tools.cli.json_records import json_record
+from ringlog.services.files.json_records import json_record
 
 
 def test_utf8_is_text_and_other_bytes_are_base64() -> None:

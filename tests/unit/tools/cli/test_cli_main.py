@@ -60,7 +60,7 @@ def ending(monkeypatch: pytest.MonkeyPatch, error: BaseException | None, result:
             raise error
         return result
 
-    monkeypatch.setattr("ringlog.tools.cli.doctor.command", command)
+    monkeypatch.setattr("ringlog.tools.cli.diagnosis.doctor.command", command)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_output_precedes_the_error_message(tmp_path: Path, shell: dict[str, str]
         "import sys, click; from ringlog.tools import cli\n"
         "@click.command()\n"
         "def command(): sys.stdout.write('output\\n'); raise ValueError('why')\n"
-        "import ringlog.tools.cli.doctor as doctor; doctor.command = command\n"
+        "import ringlog.tools.cli.diagnosis.doctor as doctor; doctor.command = command\n"
         "sys.exit(cli.main(['doctor']))"
     )
     with path.open("wb") as both:
@@ -173,7 +173,7 @@ def test_client_warnings_are_printed(
     def command() -> None:
         client.warning("offsets %d to %d were deleted", 3, 5)
 
-    monkeypatch.setattr("ringlog.tools.cli.doctor.command", command)
+    monkeypatch.setattr("ringlog.tools.cli.diagnosis.doctor.command", command)
     assert main(["doctor"]) == Exit.DONE
     assert capsys.readouterr().err == "ringlog: offsets 3 to 5 were deleted\n"
 

@@ -8,7 +8,8 @@ import pytest
 
 from ringlog.client.cluster_info import BrokerStatus, ClusterStatus, Plan, PlanMove, TopicTrouble
 from ringlog.client.errors import NeedsCluster, RegistryUnavailable
-from ringlog.tools.cli import main, plan
+from ringlog.tools.cli import main
+from ringlog.tools.cli.clusters import plan
 from ringlog.tools.cli.exits import Exit
 
 ONE = BrokerStatus(

@@ -23,6 +23,6 @@ def test_log_tail_is_printed_above_the_error(
         raise ProcessFailed("no java", hint="install it", log=log)
 
     monkeypatch.delenv("RINGLOG_DEBUG", raising=False)
-    monkeypatch.setattr("ringlog.tools.cli.doctor.command", command)
+    monkeypatch.setattr("ringlog.tools.cli.diagnosis.doctor.command", command)
     assert main(["doctor"]) == Exit.FAILED
     assert capsys.readouterr().err == output

@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client import Delivery
 from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown, DiskFull, RinglogError
-from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.tools.soak.producer import Outcome, outcome_of, runs_of
 
 

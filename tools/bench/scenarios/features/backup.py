@@ -31,7 +31,7 @@ from ringlog.tools.bench.peers.driver import Meter, invalid
 from ringlog.tools.bench.peers.records import Row
 from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
 from ringlog.tools.bench.process_usage import peak_rss_bytes, usage_of
-from ringlog.tools.bench.scenarios.backup_expiry import PER_DAY, expiry_requests
+from ringlog.tools.bench.scenarios.features.backup_expiry import PER_DAY, expiry_requests
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import PROGRAM, BrokerProcess
 

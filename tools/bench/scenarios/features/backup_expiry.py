@@ -8,11 +8,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from ringlog.archive.archive import Archive
+from ringlog.archive.expiry import expire
+from ringlog.archive.formats import Checkpoint, Copy, Span, TopicBackup, encode_checkpoint
+from ringlog.archive.stores import open_store
 from ringlog.broker.backup.uploader import SPAN_PACKS
-from ringlog.copying.archive import Archive
-from ringlog.copying.expiry import expire
-from ringlog.copying.formats import Checkpoint, Copy, Span, TopicBackup, encode_checkpoint
-from ringlog.copying.stores import open_store
 from ringlog.tools.bench.bucket import Bucket
 from ringlog.tools.bench.peers.driver import invalid
 

@@ -20,7 +20,7 @@ from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.peer_servers import Server
 from ringlog.tools.launch.ports import free_port
 
-APP = "ringlog.tools.bench.scenarios.celery_app"
+APP = "ringlog.tools.bench.scenarios.features.celery_app"
 
 
 def measure(folder: Path | None, *, rows: list[Row], runs: int) -> Comparison:

@@ -30,8 +30,8 @@ from ringlog.storage.records.batch import MAGIC, assign, iter_batches
 from ringlog.storage.state.raft_log import ControlEntry, encode_entry
 from ringlog.storage.types import Buffer, LeaderEpoch, Offset, Position
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
-from ringlog.tools.simulator.cluster.compaction_model import CheckedPart, CompactionModel
-from ringlog.tools.simulator.cluster.durable_view import (
+from ringlog.tools.simulator.cluster.checks.compaction_model import CheckedPart, CompactionModel
+from ringlog.tools.simulator.cluster.checks.durable_view import (
     DurableView,
     durable_state,
     has_control_entry,

@@ -2,11 +2,11 @@
 
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.partition_state import FetchStatus
-from ringlog.client.group.coordinator_client import CoordinatorRequest
-from ringlog.client.group.gates import set_gate
-from ringlog.client.group.marks import is_quiet
+from ringlog.client.group.changed_partitions import is_quiet
+from ringlog.client.group.delivery_conditions import set_gate
+from ringlog.client.group.joining.coordinator_client import CoordinatorRequest
+from ringlog.client.group.joining.membership import MemberState
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.membership import MemberState
 
 
 def check_fetcher(fetcher: Fetcher) -> None:

@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Protocol
 
-from ringlog.broker.groups.dead_letter_batch import PREFIX
+from ringlog.broker.groups.dead_letters.batch import PREFIX
 from ringlog.broker.groups.loader import BEGIN, END, PART, Entry, read_entries
 from ringlog.broker.groups.state.commands import Command
 from ringlog.broker.groups.state.group import Group, Groups
@@ -25,7 +25,8 @@ from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.types import LOG_BEGIN, Position
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
-from ringlog.tools.simulator.cluster.group_model import (
+from ringlog.tools.simulator.cluster.checks.invariants import CommittedPartition, batch_of
+from ringlog.tools.simulator.cluster.groups.group_model import (
     GroupModel,
     Key,
     PartitionModel,
@@ -34,7 +35,6 @@ from ringlog.tools.simulator.cluster.group_model import (
     to_ranges,
 )
 from ringlog.tools.simulator.cluster.introspection import coordinators_of
-from ringlog.tools.simulator.cluster.invariants import CommittedPartition, batch_of
 from ringlog.tools.simulator.violation import Violation
 
 

@@ -19,8 +19,8 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.membership import Member, MemberState
-from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.acks.poll_timeout import PollBatch
+from ringlog.client.group.joining.membership import Member, MemberState
 from ringlog.client.network.operations import Steps
 from ringlog.client.network.requests import Request, Response
 from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED
@@ -30,9 +30,9 @@ from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.full_scan import ScannedCore
-from ringlog.tools.simulator.cluster.group_invariants import GroupChecker
-from ringlog.tools.simulator.cluster.group_model import BY_MEMBER, Key
+from ringlog.tools.simulator.cluster.groups.full_scan import ScannedCore
+from ringlog.tools.simulator.cluster.groups.group_invariants import GroupChecker
+from ringlog.tools.simulator.cluster.groups.group_model import BY_MEMBER, Key
 from ringlog.tools.simulator.violation import Violation
 
 CLOSE_TIMEOUT_US = 6_000_000

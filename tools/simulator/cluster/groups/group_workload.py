@@ -16,13 +16,13 @@ from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.group.config import GroupConfig
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
-from ringlog.tools.simulator.cluster.group_member import (
+from ringlog.tools.simulator.cluster.groups.group_member import (
     ACKING_STYLES,
     ConsumeStyle,
     GroupMember,
     Outcome,
 )
-from ringlog.tools.simulator.cluster.group_options import GroupPlan
+from ringlog.tools.simulator.cluster.groups.group_options import GroupPlan
 from ringlog.tools.simulator.cluster.introspection import is_connecting, is_reconciling
 from ringlog.tools.simulator.cluster.options import HELD_GROUP_SEEDS
 

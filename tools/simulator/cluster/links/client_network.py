@@ -12,7 +12,7 @@ from typing import Protocol
 from ringlog.broker.network.flow_control import PeerBlocked, PeerGone
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.network import Frames, Network, Pipe
+from ringlog.tools.simulator.cluster.links.network import Frames, Network, Pipe
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
 

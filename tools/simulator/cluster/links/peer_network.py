@@ -14,7 +14,7 @@ from ringlog.broker.peers.transport import BULK_SEND_QUEUE, SEND_QUEUE
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.cluster.events import Kind
-from ringlog.tools.simulator.cluster.network import Frames, Network, Pipe
+from ringlog.tools.simulator.cluster.links.network import Frames, Network, Pipe
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.groups.dead_letter_writer import INITIAL_BACKOFF_MS, MAX_BACKOFF_MS
+from ringlog.broker.groups.dead_letters.writer import INITIAL_BACKOFF_MS, MAX_BACKOFF_MS
 from ringlog.broker.groups.expiry import EXPIRY_INTERVAL_MS
 from ringlog.broker.groups.heartbeats import HEALTH_AGE_MS
 from ringlog.client.errors import Busy, DeadLetterTopicTaken, DiskFull, InvalidGroup, UnknownGroup

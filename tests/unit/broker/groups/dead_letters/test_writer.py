@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from ringlog.broker.groups import internal_topics
-from ringlog.broker.groups.dead_letter_writer import (
+from ringlog.broker.groups.dead_letters.writer import (
     INITIAL_BACKOFF_MS,
     MAX_BACKOFF_MS,
     SLOW_RESPONSE_MS,

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ringlog.broker.groups import lease_handler
+from ringlog.broker.groups.leases import lease_handler
 from ringlog.broker.groups.state import lease_policy
 from ringlog.client.errors import FencedMember, InvalidRequest, error_from
 from ringlog.client.protocol import groups as g

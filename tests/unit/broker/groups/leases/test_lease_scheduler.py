@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from ringlog.broker.groups.lease_handler import (
+from ringlog.broker.groups.leases.lease_handler import (
     MAX_WIDTH,
     SMALL_BACKLOG,
     TIME_SLICE_MS,

@@ -1,6 +1,6 @@
 """An acquire waits for up to 20 s, so every event that makes records available must serve it."""
 
-from ringlog.broker.groups.lease_handler import LeaseHandler
+from ringlog.broker.groups.leases.lease_handler import LeaseHandler
 from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m

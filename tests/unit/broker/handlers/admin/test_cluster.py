@@ -280,7 +280,7 @@ def test_response_says_when_problems_are_truncated(monkeypatch: pytest.MonkeyPat
     cluster.cut_link(1, 2)
     cluster.settle()
     assert "troubles are told" not in str(describe(cluster.bench(2)).warnings)
-    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_PROBLEMS", 0)
+    monkeypatch.setattr("ringlog.broker.handlers.admin.cluster.MAX_PROBLEMS", 0)
     assert describe(cluster.bench(2)).warnings[-1] == "0 of 1 troubles are told"
 
 
@@ -289,8 +289,8 @@ def test_response_says_when_moves_are_truncated(monkeypatch: pytest.MonkeyPatch)
     cluster.bench(4).hold_flushes = True
     apply(cluster, plan(cluster, "replace", 3, by=4))
     cluster.advance(2_000)
-    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_MOVES", 1)
+    monkeypatch.setattr("ringlog.broker.handlers.admin.cluster.MAX_MOVES", 1)
     assert "moves are told" not in str(describe(cluster.bench(2)).warnings)
-    monkeypatch.setattr("ringlog.broker.handlers.cluster.MAX_MOVES", 0)
+    monkeypatch.setattr("ringlog.broker.handlers.admin.cluster.MAX_MOVES", 0)
     found = describe(cluster.bench(2))
     assert (found.moves, found.warnings[-1:]) == ([], ["0 of 1 moves are told"])

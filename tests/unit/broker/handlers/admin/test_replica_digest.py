@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.handlers.replica_recovery import CHUNK_BYTES, MAX_BYTES
+from ringlog.broker.handlers.admin.replica_recovery import CHUNK_BYTES, MAX_BYTES
 from ringlog.client.errors import InvalidRequest, PartitionDamaged
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.replicas import DigestReplicaRequest, DigestReplicaResponse

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.handlers.replica_recovery import LEADER_WAIT_MS, RECORD_PREFIX
+from ringlog.broker.handlers.admin.replica_recovery import LEADER_WAIT_MS, RECORD_PREFIX
 from ringlog.client.errors import DiskFull, InvalidRequest, RequestTimedOut
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.replicas import (

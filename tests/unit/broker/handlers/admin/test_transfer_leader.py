@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.broker.handlers.transfer_leader import (
+from ringlog.broker.handlers.admin.transfer_leader import (
     POLL_MS,
     TRANSFER_TIMEOUT_MS,
     TransferLeaderHandler,

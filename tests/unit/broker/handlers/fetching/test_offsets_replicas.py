@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.broker.handlers.offsets import CONFIRM_TIMEOUT_MS
+from ringlog.broker.handlers.fetching.offsets import CONFIRM_TIMEOUT_MS
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.client.errors import (
     BrokerError,

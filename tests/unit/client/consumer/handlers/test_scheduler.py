@@ -2,7 +2,7 @@
 
 import threading
 
-from ringlog.client.consumer.scheduler import HandlerScheduler, serving
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, serving
 from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.record import Record
 from ringlog.client.runtime.signal_safe import Monitor

@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from ringlog.client.consumer.scheduler import HandlerScheduler
-from ringlog.client.consumer.worker_threads import Workers
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler
+from ringlog.client.consumer.handlers.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.failure_reasons import Reason, reason_of, text_of
 from ringlog.client.record import Record

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.core import ConsumerCore
-from ringlog.client.consumer.replay import Bound, Replay
+from ringlog.client.consumer.replays.replay import Bound, Replay
 from ringlog.client.errors import (
     CorruptRecord,
     DeadlineExceeded,

@@ -4,9 +4,9 @@ from itertools import pairwise
 
 import pytest
 
-from ringlog.client.group.ack_outbox import PendingAcks
+from ringlog.client.group.acks.ack_outbox import PendingAcks
 from ringlog.client.group.failure_reasons import MAX_REASON_CHARACTERS
-from ringlog.client.group.membership import Key
+from ringlog.client.group.joining.membership import Key
 from ringlog.client.protocol.chunking import CHUNK_BYTES, size_of
 from ringlog.client.protocol.groups import NACK, NO_OFFSET, Failure, SettlePartition
 

@@ -5,11 +5,11 @@ Ordinary timeouts are covered by `test_in_flight` and `test_poll_timeout`.
 
 import pytest
 
-from ringlog.client.group.ack_timeout import AckTimeouts
-from ringlog.client.group.in_flight import InFlightRecords
-from ringlog.client.group.in_flight_blocks import PartitionDeliveries
-from ringlog.client.group.poll_timeout import PollBatch
-from tests.unit.client.group.test_in_flight import LONG_MS, ZERO, record
+from ringlog.client.group.acks.ack_timeout import AckTimeouts
+from ringlog.client.group.acks.in_flight import InFlightRecords
+from ringlog.client.group.acks.in_flight_blocks import PartitionDeliveries
+from ringlog.client.group.acks.poll_timeout import PollBatch
+from tests.unit.client.group.acks.test_in_flight import LONG_MS, ZERO, record
 
 TIMEOUT_MS = 1_000
 

@@ -5,9 +5,9 @@ import random
 
 import pytest
 
-from ringlog.client.group.in_flight import InFlightRecords
-from ringlog.client.group.in_flight_blocks import ACKED
-from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.acks.in_flight import InFlightRecords
+from ringlog.client.group.acks.in_flight_blocks import ACKED
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.protocol.groups import ACK_TIMEOUT, NACK, REJECT, RELEASED
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition

@@ -1,6 +1,6 @@
 """The in-flight blocks of one partition, and the acknowledgements collected from them."""
 
-from ringlog.client.group.in_flight_blocks import (
+from ringlog.client.group.acks.in_flight_blocks import (
     ACKED,
     FAILED,
     OPEN,

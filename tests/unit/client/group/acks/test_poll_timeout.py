@@ -1,6 +1,6 @@
 """The timeouts of a poll batch: first for one record, and then for the rest."""
 
-from ringlog.client.group.poll_timeout import Overdue, PollBatch
+from ringlog.client.group.acks.poll_timeout import Overdue, PollBatch
 
 
 def overdue(poll_batch: PollBatch, *times_ms: int) -> list[Overdue]:

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from ringlog.client.errors import Busy, FencedMember, RinglogError, UnknownMember
-from ringlog.client.group.coordinator_client import BACKOFF_MS, CoordinatorClient
-from ringlog.client.group.membership import Member, MemberState
+from ringlog.client.group.joining.coordinator_client import BACKOFF_MS, CoordinatorClient
+from ringlog.client.group.joining.membership import Member, MemberState
 from ringlog.client.network.requests import (
     ATTEMPTS_PER_TIMEOUT,
     LEADER_CHECK_MS,

@@ -3,8 +3,8 @@
 import random
 
 from ringlog.client.errors import ErrorInfo, InvalidGroup, NoBrokerReachable, RegistryUnavailable
-from ringlog.client.group.groups_topic import GroupsTopicCheck
-from ringlog.client.group.membership import Member, MemberState
+from ringlog.client.group.joining.groups_topic import GroupsTopicCheck
+from ringlog.client.group.joining.membership import Member, MemberState
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response
 from ringlog.client.protocol.groups import GroupSettings, PrepareGroupRequest, PrepareGroupResponse
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse, TopicMetadata

@@ -13,7 +13,14 @@ from ringlog.client.errors import (
     RinglogError,
     UnknownMember,
 )
-from ringlog.client.group.membership import AllLost, Granted, Key, Member, MemberState, Revoked
+from ringlog.client.group.joining.membership import (
+    AllLost,
+    Granted,
+    Key,
+    Member,
+    MemberState,
+    Revoked,
+)
 from ringlog.client.protocol.groups import (
     JOINING,
     LEAVING,

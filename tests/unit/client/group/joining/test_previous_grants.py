@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client.group.previous_grants import PreviousGrants
+from ringlog.client.group.joining.previous_grants import PreviousGrants
 from ringlog.client.group.processing_limits import ProcessingLimits
 from ringlog.client.protocol.groups import ACK_TIMEOUT, REJECT, Grant, LedgerView
 from ringlog.client.protocol.leader_epochs import EpochOffsets

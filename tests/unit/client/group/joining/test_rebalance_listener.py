@@ -1,7 +1,7 @@
 """The queue of rebalance events for the application."""
 
 from ringlog.client.errors import GroupTaken
-from ringlog.client.group.rebalance_listener import Notice, Notices
+from ringlog.client.group.joining.rebalance_listener import Notice, Notices
 from ringlog.storage.types import TopicPartition
 
 ZERO, ONE, TWO = (TopicPartition("t", number) for number in range(3))

@@ -1,6 +1,6 @@
 """A subscription's callbacks become active once the coordinator accepts it."""
 
-from ringlog.client.group.rebalance_listener import Callbacks, SubscriptionCallbacks
+from ringlog.client.group.joining.rebalance_listener import Callbacks, SubscriptionCallbacks
 from ringlog.client.protocol.groups import Grant, GroupHeartbeatResponse, LedgerView
 from tests.unit.client.group.group_world import Client, GroupWorld, joined
 from tests.unit.client.group.test_subscribing import OTHER, refuse_other

@@ -10,7 +10,7 @@ import pytest
 from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
 from ringlog.client.fetch.partition_state import FetchStatus
-from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.group.redelivery.range_reader import KEY_LOOKUP, RangeReader
 from ringlog.client.record import Record

@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.client.errors import Busy, InvalidArgument, UnsupportedVersion
-from ringlog.client.network.connection import HANDSHAKE_ID, Connection, read_response
+from ringlog.client.network.connections.connection import HANDSHAKE_ID, Connection, read_response
 from ringlog.client.network.requests import ANY_BROKER, Request
 from ringlog.client.protocol import framing
 from ringlog.client.protocol.framing import MalformedFrame

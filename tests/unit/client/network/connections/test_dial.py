@@ -2,7 +2,7 @@
 
 import socket
 
-from ringlog.client.network.probe import probe_address, probe_success
+from ringlog.client.network.connections.probe import probe_address, probe_success
 
 
 def test_listening_address_yields_an_endpoint() -> None:

@@ -1,6 +1,6 @@
 """Bandwidth estimation and the send window."""
 
-from ringlog.client.network.flow_control import (
+from ringlog.client.network.connections.flow_control import (
     INITIAL_BYTES,
     MAX_IN_TRANSIT_BYTES,
     MIN_BYTES,

@@ -5,10 +5,17 @@ import random
 import pytest
 
 from ringlog.client.errors import InternalError, UnsupportedVersion
-from ringlog.client.network.connection import Connection, ConnectionState
-from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.pool import Close, ConnectionPool, Open, Send, reasons, unreachable
+from ringlog.client.network.connections.connection import Connection, ConnectionState
+from ringlog.client.network.connections.pool import (
+    Close,
+    ConnectionPool,
+    Open,
+    Send,
+    reasons,
+    unreachable,
+)
 from ringlog.client.network.requests import ANY_BROKER, Request
+from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol.messages import BrokerEndpoint, InitProducerIdRequest, MetadataResponse
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.timers import Timers

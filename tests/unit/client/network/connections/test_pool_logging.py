@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from ringlog.client.network.pool import ConnectionLogger
+from ringlog.client.network.connections.pool import ConnectionLogger
 
 
 @pytest.fixture(autouse=True)

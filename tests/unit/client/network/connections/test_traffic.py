@@ -1,6 +1,6 @@
 """Detection of transfers in progress from TCP counters."""
 
-from ringlog.client.network.traffic import STALL_MS, TcpCounters, Traffic, TransferState
+from ringlog.client.network.connections.traffic import STALL_MS, TcpCounters, Traffic, TransferState
 
 NOTHING = TcpCounters(0, 0, 0, 0, 0)
 

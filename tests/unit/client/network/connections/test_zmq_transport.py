@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 import zmq
 
-from ringlog.client.network.zmq_transport import TransportFactory
+from ringlog.client.network.connections.zmq_transport import TransportFactory
 from ringlog.client.protocol.framing import MAX_RESPONSE_BYTES
 from tests.fixtures.ipv6 import needs_ipv6
 from tests.unit.broker.setting_limits import max_value_of

@@ -5,7 +5,7 @@ import time
 import pytest
 
 from ringlog.client.errors import ErrorCode, ErrorInfo
-from ringlog.client.network.metadata import MAX_MISSING, NO_LEADER, MetadataCache
+from ringlog.client.network.routing.metadata import MAX_MISSING, NO_LEADER, MetadataCache
 from ringlog.client.protocol.messages import (
     BrokerEndpoint,
     MetadataResponse,

@@ -6,7 +6,11 @@ import random
 import pytest
 
 from ringlog.broker.handlers.metadata import MAX_NAMES
-from ringlog.client.network.metadata_refresh import ELECTION_POLLS, LOSS_SPREAD, MetadataRefresher
+from ringlog.client.network.routing.metadata_refresh import (
+    ELECTION_POLLS,
+    LOSS_SPREAD,
+    MetadataRefresher,
+)
 from ringlog.client.protocol.framing import CHECKSUM_FIELD_BYTES, MAX_HEADER_BYTES, encode_request
 from ringlog.client.protocol.messages import ApiKey, MetadataRequest
 from ringlog.client.runtime.backoff import Backoff

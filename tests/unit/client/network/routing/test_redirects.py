@@ -15,7 +15,6 @@ from ringlog.client.errors import (
     RinglogError,
     UnknownPartition,
 )
-from ringlog.client.network.redirects import MAX_HOPS
 from ringlog.client.network.requests import (
     ANY_ATTEMPT_MS,
     ANY_BROKER,
@@ -24,6 +23,7 @@ from ringlog.client.network.requests import (
     AtLeader,
     Request,
 )
+from ringlog.client.network.routing.redirects import MAX_HOPS
 from ringlog.client.protocol.messages import (
     LATEST,
     ApiKey,

@@ -9,9 +9,9 @@ import pytest
 
 from ringlog.client.errors import BufferFull, ClientClosed
 from ringlog.client.health import Health
-from ringlog.client.producer import accumulator
-from ringlog.client.producer.accumulator import ANY_PARTITION, Accumulator, Record, Topic
-from ringlog.client.producer.batch import SLOT_OVERHEAD_BYTES, Batch
+from ringlog.client.producer.batching import accumulator
+from ringlog.client.producer.batching.accumulator import ANY_PARTITION, Accumulator, Record, Topic
+from ringlog.client.producer.batching.batch import SLOT_OVERHEAD_BYTES, Batch
 from ringlog.client.producer.callback_watch import CallbackWatch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery

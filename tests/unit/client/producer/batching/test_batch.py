@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from ringlog.client.errors import Busy
-from ringlog.client.producer.batch import EMPTY, NO_OFFSET, Batch
+from ringlog.client.producer.batching.batch import EMPTY, NO_OFFSET, Batch
 from ringlog.client.producer.callback_watch import CallbackWatch
 from ringlog.storage.records.codec import decode_records, encode_body, seal_batch
 from ringlog.storage.types import NO_TIMESTAMP

@@ -8,15 +8,15 @@ from unittest.mock import Mock
 import pytest
 
 from ringlog.client.errors import BufferFull, ClientClosed
-from ringlog.client.producer.accumulator import Record, Topic
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.buffer_pool import BufferPool, Ticket
+from ringlog.client.producer.batching.accumulator import Record, Topic
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.batching.buffer_pool import BufferPool, Ticket
 from ringlog.client.producer.delivery import Delivery
 from ringlog.storage.records.codec import record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
 from tests.fixtures.waiting import until
 from tests.unit.client.interruptions import interrupt_everywhere
-from tests.unit.client.producer.test_accumulator import World
+from tests.unit.client.producer.batching.test_accumulator import World
 
 
 class Sender:

@@ -3,8 +3,8 @@
 import pytest
 
 from ringlog.client.errors import BatchTooLarge
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.split import split_batch, split_invalid
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.batching.split import split_batch, split_invalid
 from ringlog.storage.records.codec import (
     Record,
     decode_records,

@@ -21,14 +21,14 @@ from ringlog.client.errors import (
 )
 from ringlog.client.health import Health
 from ringlog.client.network.io_thread import Client
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS
-from ringlog.client.producer.accumulator import Accumulator, Record, Topic
+from ringlog.client.network.routing.metadata import MetadataCache
+from ringlog.client.producer.batching.accumulator import Accumulator, Record, Topic
 from ringlog.client.producer.config import MIB, ProducerConfig
 from ringlog.client.producer.delivery import Delivery
-from ringlog.client.producer.io_driver import ProducerAgent
-from ringlog.client.producer.outage import PRODUCER_OUTAGE_EXPIRY_MS
-from ringlog.client.producer.partition_queue import MAX_EPOCH
+from ringlog.client.producer.sending.io_driver import ProducerAgent
+from ringlog.client.producer.sending.outage import PRODUCER_OUTAGE_EXPIRY_MS
+from ringlog.client.producer.sending.partition_queue import MAX_EPOCH
 from ringlog.client.protocol.messages import (
     ApiKey,
     InitProducerIdResponse,

@@ -1,12 +1,12 @@
 """Tests for how a partition queue reacts to failed, moved and unresponsive leaders."""
 
 from ringlog.client.errors import Busy, NoBrokerReachable, NotLeader, StaleTopic
-from ringlog.client.network.metadata import MetadataCache
-from ringlog.client.network.redirects import MAX_HOPS
 from ringlog.client.network.requests import ANY_BROKER, LEADER_CHECK_MS, Request
-from ringlog.client.producer import leader_watch
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import PartitionQueue
+from ringlog.client.network.routing.metadata import MetadataCache
+from ringlog.client.network.routing.redirects import MAX_HOPS
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending import leader_watch
+from ringlog.client.producer.sending.partition_queue import PartitionQueue
 from ringlog.client.protocol.messages import ACKS_ALL, InitProducerIdRequest
 from tests.unit.client.producer_world import World
 

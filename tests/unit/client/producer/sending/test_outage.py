@@ -3,8 +3,8 @@
 import pytest
 
 from ringlog.client.health import Health
-from ringlog.client.producer.outage import PRODUCER_OUTAGE_EXPIRY_MS, Outage
-from ringlog.client.producer.partition_queue import PartitionQueue
+from ringlog.client.producer.sending.outage import PRODUCER_OUTAGE_EXPIRY_MS, Outage
+from ringlog.client.producer.sending.partition_queue import PartitionQueue
 
 
 def since(since_ms: int) -> Health:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import MAX_EPOCH, PartitionQueue
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending.partition_queue import MAX_EPOCH, PartitionQueue
 from ringlog.storage.records.batch import BatchHeader, check_batch
 from ringlog.storage.records.codec import encode_body
 from ringlog.storage.types import NO_PRODUCER_ID

@@ -2,12 +2,12 @@
 
 import pytest
 
-from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import Response
-from ringlog.client.producer.batch import Batch
+from ringlog.client.network.routing.metadata import MetadataCache
+from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
-from ringlog.client.producer.effects import Produce
-from ringlog.client.producer.requests import REQUEST_BATCHES, BrokerChannel
+from ringlog.client.producer.sending.effects import Produce
+from ringlog.client.producer.sending.requests import REQUEST_BATCHES, BrokerChannel
 from ringlog.client.protocol.messages import MetadataResponse, ProduceResponse, TopicMetadata
 
 KIB = 1 << 10

@@ -15,9 +15,9 @@ from ringlog.client.errors import (
     StaleTopic,
     UnknownTopic,
 )
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.partition_queue import PRODUCER_STATE_TTL_MS
-from ringlog.client.producer.sender import BYTES_PER_ITERATION, EMPTY_SLOT_GRACE_MS
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending.partition_queue import PRODUCER_STATE_TTL_MS
+from ringlog.client.producer.sending.sender import BYTES_PER_ITERATION, EMPTY_SLOT_GRACE_MS
 from ringlog.storage.records.codec import decode_records
 from tests.unit.client.producer_world import LOST, World, header
 

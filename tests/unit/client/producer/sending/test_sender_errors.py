@@ -19,8 +19,8 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.network.requests import Response
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.effects import Produce
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending.effects import Produce
 from ringlog.client.protocol.messages import ProduceRequest, ProduceResponse, ProduceResult
 from ringlog.storage.records.codec import decode_records
 from tests.unit.client.producer_world import LOST, World, header

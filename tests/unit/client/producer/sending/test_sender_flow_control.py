@@ -1,9 +1,9 @@
 """Tests for the sender when a broker's send window is full."""
 
-from ringlog.client.network.flow_control import INITIAL_BYTES
+from ringlog.client.network.connections.flow_control import INITIAL_BYTES
 from ringlog.client.network.requests import LEADER_CHECK_MS
-from ringlog.client.producer.effects import Produce
-from ringlog.client.producer.requests import PROBE
+from ringlog.client.producer.sending.effects import Produce
+from ringlog.client.producer.sending.requests import PROBE
 from tests.unit.client.producer_world import LOST, World
 
 FILLING = bytes(INITIAL_BYTES)

@@ -10,10 +10,10 @@ from ringlog.client.errors import (
     NotLeader,
     RequestTimedOut,
 )
-from ringlog.client.network.redirects import MAX_HOPS
 from ringlog.client.network.requests import LEADER_CHECK_MS
-from ringlog.client.producer.batch import Batch
-from ringlog.client.producer.effects import Produce
+from ringlog.client.network.routing.redirects import MAX_HOPS
+from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.producer.sending.effects import Produce
 from tests.unit.client.producer_world import LOST, World, header
 
 DEAD = NoBrokerReachable("a:1: connection refused")

@@ -4,8 +4,8 @@ import heapq
 
 import pytest
 
-from ringlog.client.network.flow_control import SPAN_MS
-from ringlog.client.producer.effects import Produce
+from ringlog.client.network.connections.flow_control import SPAN_MS
+from ringlog.client.producer.sending.effects import Produce
 from tests.unit.client.producer_world import World
 
 STEP_MS = 100

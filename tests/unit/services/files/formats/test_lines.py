@@ -8,7 +8,7 @@ from typing import BinaryIO, cast
 import pytest
 
 from ringlog.client.errors import RecordTooLarge
-from ringlog.tools.cli.records.lines import chunks_of, lists_of
+from ringlog.services.files.formats.lines import chunks_of, lists_of
 
 
 def records_of(chunks, delimiter, max_record_bytes):
@@ -81,7 +81,7 @@ def test_each_chunk_is_searched_once(monkeypatch: pytest.MonkeyPatch) -> None:
             seen.append(len(self) - begin)
             return super().find(sought, begin)
 
-    monkeypatch.setattr("ringlog.tools.cli.records.lines.bytearray", Counting, raising=False)
+    monkeypatch.setattr("ringlog.services.files.formats.lines.bytearray", Counting, raising=False)
     assert cut(b"x" * 1000, b"\r\n", 10, 2000) == [b"x" * 1000]
     assert sum(seen) <= 1000 + 100 * 2
 

@@ -11,7 +11,7 @@ from ringlog.client.protocol.replicas import DigestReplicaRequest, DigestReplica
 from ringlog.storage.records.batch import HEADER_SIZE, read_header
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import Offset
-from ringlog.tools.cli.comparison import ComparedRange, Comparison, Digest, RequestDigest
+from ringlog.tools.cli.clusters.comparison import ComparedRange, Comparison, Digest, RequestDigest
 from tests.faults.brokers import LAST, VALUES, Brokers
 from tests.unit.broker.core_bench import NOW_MS, batch
 from tests.unit.broker.replicated import Waiter
@@ -101,8 +101,8 @@ class OneStopsResponding:
 def test_range_reported_equal_was_digested_by_all_remaining_replicas(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch, odd: int | None
 ) -> None:
-    monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 3 * len(VALUES[0]))
-    monkeypatch.setattr("ringlog.tools.cli.comparison.SHORT_BYTES", 1)
+    monkeypatch.setattr("ringlog.tools.cli.clusters.comparison.LONG_BYTES", 3 * len(VALUES[0]))
+    monkeypatch.setattr("ringlog.tools.cli.clusters.comparison.SHORT_BYTES", 1)
     if odd is not None:
         brokers.diverge(odd, b"!")
     for silent in (1, 2, 3):
@@ -124,7 +124,7 @@ def test_range_reported_equal_was_digested_by_all_remaining_replicas(
 def test_two_replicas_are_compared_as_far_as_both_responded(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 1)
+    monkeypatch.setattr("ringlog.tools.cli.clusters.comparison.LONG_BYTES", 1)
     found = Comparison((1, 3), OneStopsResponding(brokers, 3, 1 + 2), lambda: None)
     assert sum(found.run()) == found.end_offset == 2
 
@@ -143,7 +143,7 @@ def test_difference_is_reported_even_if_its_broker_stops_responding(
 def test_waits_for_a_restarted_broker_even_if_it_was_the_leader(
     brokers: Brokers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 1)
+    monkeypatch.setattr("ringlog.tools.cli.clusters.comparison.LONG_BYTES", 1)
     others, ask = (2, 3), digest_requester(brokers)
 
     def restarts(broker: int, offset: int, end: int, max_bytes: int) -> Digest:
@@ -219,7 +219,7 @@ def test_different_batch_boundaries_are_a_difference(
 ) -> None:
     # One replica has a single batch where the others have two of the same total size, so the
     # leader's range ends inside that batch.
-    monkeypatch.setattr("ringlog.tools.cli.comparison.LONG_BYTES", 1)
+    monkeypatch.setattr("ringlog.tools.cli.clusters.comparison.LONG_BYTES", 1)
     brokers.kill(3)
     epoch = read_header(brokers.file(3, LAST)).leader_epoch
     values = [VALUES[6], VALUES[7] + b"." * HEADER_SIZE]

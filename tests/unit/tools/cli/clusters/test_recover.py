@@ -6,14 +6,15 @@ import click
 import msgspec
 import pytest
 
-from ringlog.broker.handlers.replica_recovery import (
+from ringlog.broker.handlers.admin.replica_recovery import (
     FLUSH_TIMEOUT_MS,
     LEADER_WAIT_MS,
     RECOVERY_POLL_MS,
 )
 from ringlog.client.errors import DeadlineExceeded, LeaderNotAvailable
 from ringlog.client.topic_info import PartitionInfo
-from ringlog.tools.cli import main, recover
+from ringlog.tools.cli import main
+from ringlog.tools.cli.clusters import recover
 from ringlog.tools.cli.exits import Exit
 from tests.faults.brokers import VALUES, Brokers
 from tests.unit.broker.core_bench import batch

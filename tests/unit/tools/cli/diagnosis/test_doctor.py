@@ -9,10 +9,11 @@ import pytest
 from ringlog import __version__, speedups
 from ringlog.client.cluster_info import BrokerInfo, TopicTrouble
 from ringlog.client.errors import NoBrokerReachable
-from ringlog.tools.cli import doctor, main
-from ringlog.tools.cli.doctor_checks import BrokerProbe
+from ringlog.tools.cli import main
+from ringlog.tools.cli.diagnosis import doctor
+from ringlog.tools.cli.diagnosis.doctor_checks import BrokerProbe
 from ringlog.tools.cli.exits import Exit
-from tests.unit.tools.cli.test_doctor_checks import HEALTHY, VIEW
+from tests.unit.tools.cli.diagnosis.test_doctor_checks import HEALTHY, VIEW
 
 
 class Cluster:

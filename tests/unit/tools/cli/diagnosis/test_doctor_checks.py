@@ -6,7 +6,7 @@ import pytest
 from ringlog.client.cluster_info import BrokerInfo, BrokerStatus, ClusterStatus, TopicTrouble
 from ringlog.client.protocol.messages import DescribeBrokerResponse
 from ringlog.client.protocol.replicas import DamageMet
-from ringlog.tools.cli.doctor_checks import (
+from ringlog.tools.cli.diagnosis.doctor_checks import (
     FEW_OPEN_FILES,
     MAX_SKEW_MS,
     BrokerProbe,

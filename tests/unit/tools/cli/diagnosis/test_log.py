@@ -14,8 +14,8 @@ from ringlog.registry.zookeeper.local_cache import RegistryCache
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.state_file import write_state
 from ringlog.tools.cli import main
+from ringlog.tools.cli.diagnosis.log import command
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.log import command
 from tests.unit.tools.data_dir_on_disk import contents, flip, join_cluster, registry, stopped
 from tests.unit.tools.direct_call import invoke
 

@@ -20,8 +20,8 @@ from ringlog.storage.fs.state_file import read_state, write_state
 from ringlog.storage.integrity.findings import PartitionReport, Severity
 from ringlog.storage.state.data_directory import IDENTITY_NAME
 from ringlog.storage.state.durable_marks import DurableMarks
-from ringlog.tools.cli import log as log_command
-from ringlog.tools.cli import log_check
+from ringlog.tools.cli.diagnosis import log as log_command
+from ringlog.tools.cli.diagnosis import log_check
 from tests.faults.test_damaged_side_files import IDENTITY, STATE
 from tests.unit.tools.data_dir_on_disk import contents, join_cluster, registry, stopped
 

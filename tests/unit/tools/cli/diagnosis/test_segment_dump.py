@@ -9,7 +9,7 @@ from ringlog.storage.errors import CorruptBatch, FileMissing
 from ringlog.storage.records.batch import HEADER_SIZE, assign, read_header
 from ringlog.storage.records.codec import MAX_TIMESTAMP, Record, encode_batch
 from ringlog.storage.types import LeaderEpoch, Offset
-from ringlog.tools.cli import segment_dump
+from ringlog.tools.cli.diagnosis import segment_dump
 from tests.unit.tools.data_dir_on_disk import flip, stopped
 
 NAME = "00000000000000000000.log"

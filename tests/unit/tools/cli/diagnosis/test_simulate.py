@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from ringlog.replication.driver import Driver
-from ringlog.tools.cli.simulate import command
+from ringlog.tools.cli.diagnosis.simulate import command
 from tests.unit.tools.direct_call import invoke
 
 
@@ -33,7 +33,7 @@ def test_quiet_prints_only_the_summary() -> None:
 
 
 def test_progress_goes_to_stderr_unless_quiet(monkeypatch) -> None:
-    monkeypatch.setattr("ringlog.tools.cli.simulate.PROGRESS_INTERVAL_S", 0)
+    monkeypatch.setattr("ringlog.tools.cli.diagnosis.simulate.PROGRESS_INTERVAL_S", 0)
     monkeypatch.setattr("ringlog.tools.simulator.cluster.events.PROGRESS_EVENTS", 2)
     result = invoke(command, ["--seed", "2", "--steps", "500"])
     lines = result.stderr.splitlines()

@@ -67,5 +67,5 @@ def test_run_fails_unless_a_requested_fault_was_injected(
 ) -> None:
     verdict = check_file(Path(written(tmp_path / "h", end=2)))
     report = Report(verdict, faults=begun, failed_faults=failed)
-    monkeypatch.setattr("ringlog.tools.cli.soak.run", lambda _plan, _tell: report)
+    monkeypatch.setattr("ringlog.tools.cli.diagnosis.soak.run", lambda _plan, _tell: report)
     assert main(["soak", "--check", "--fault", "harm"]) == code

@@ -12,8 +12,8 @@ import pytest
 
 from ringlog.client import Record
 from ringlog.client.errors import LeaderNotAvailable, RinglogError, UnknownGroup
-from ringlog.client.group.in_flight import InFlightRecords
-from ringlog.client.group.poll_timeout import PollBatch
+from ringlog.client.group.acks.in_flight import InFlightRecords
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.health import Health
 from ringlog.client.topic_info import PartitionInfo, TopicInfo

@@ -19,12 +19,12 @@ import pyarrow.parquet as pq
 import pytest
 
 from ringlog.client import Admin, Consumer
+from ringlog.services.files.formats import lines
 from ringlog.storage.records.compression import zstd
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.records import lines
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.unit.tools.cli.records import test_formats
+from tests.unit.services.files import test_formats
 
 address = test_formats.address
 shell = test_formats.shell

@@ -7,12 +7,12 @@ from datetime import datetime
 import pytest
 
 from ringlog.client import Consumer
+from ringlog.services.files.formats import lines
+from ringlog.services.files.formats.csv_rows import CsvReader
+from ringlog.services.files.formats.input_formats import InputFormat
+from ringlog.services.files.formats.timestamps import TimeParser
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.records import lines
-from ringlog.tools.cli.records.csv_rows import CsvReader
-from ringlog.tools.cli.records.input_formats import InputFormat
-from ringlog.tools.cli.records.timestamps import TimeParser
-from tests.unit.tools.cli.records import test_formats
+from tests.unit.services.files import test_formats
 
 address = test_formats.address
 shell = test_formats.shell

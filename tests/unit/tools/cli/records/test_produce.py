@@ -20,10 +20,11 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.health import Health
+from ringlog.services.files import deliveries
+from ringlog.services.files.deliveries import DeliveryTracker
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.records import deliveries, produce
-from ringlog.tools.cli.records.deliveries import DeliveryTracker
+from ringlog.tools.cli.records import produce
 
 Send = Callable[..., tuple[int, str]]
 """(content, *options) -> (exit code, standard error)."""

@@ -3,7 +3,7 @@
 import random
 
 from ringlog.tools.simulator.cluster.events import EventLoop
-from ringlog.tools.simulator.cluster.network import Frames, Network, Pipe
+from ringlog.tools.simulator.cluster.links.network import Frames, Network, Pipe
 
 
 class Net:

@@ -1,0 +1,1 @@
+"""Shared mode: lease records to the members that wait for them."""

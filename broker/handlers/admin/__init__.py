@@ -1,0 +1,1 @@
+"""Handlers that inspect or change topics, replicas, users and the cluster."""

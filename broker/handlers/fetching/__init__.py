@@ -1,0 +1,1 @@
+"""Handlers that read records and offsets, and the fetches that wait."""

@@ -1,0 +1,1 @@
+"""Handlers for a mirror, and those that respect this site's role in its pair."""

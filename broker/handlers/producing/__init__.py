@@ -1,0 +1,1 @@
+"""Handlers that append records: admit a request, append its batches, and respond."""

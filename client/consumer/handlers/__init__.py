@@ -1,0 +1,1 @@
+"""Run the handlers of `run` and `run_batches`: which record goes to which worker, and when."""

@@ -1,0 +1,1 @@
+"""Track the records in flight, send their acknowledgements, and time out unanswered records."""

@@ -1,0 +1,1 @@
+"""Join a group, keep the session alive, and follow the assignment of partitions."""

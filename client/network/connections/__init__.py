@@ -1,0 +1,1 @@
+"""Find a reachable address, connect, shake hands, and watch what each connection carries."""

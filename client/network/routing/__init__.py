@@ -1,0 +1,1 @@
+"""Know which broker, and which site, serves each partition."""

@@ -1,0 +1,1 @@
+"""Collect records into batches, within the limit of `buffer_memory`."""

@@ -1,0 +1,1 @@
+"""Send finished batches to their leaders, and retry them in order."""

@@ -1,0 +1,1 @@
+"""Transactions: their steps, their coordinator, and the sender that waits for it."""

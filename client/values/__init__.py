@@ -1,0 +1,1 @@
+"""Convert typed values to and from JSON."""

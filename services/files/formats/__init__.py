@@ -1,0 +1,1 @@
+"""Turn the bytes of each input format into rows."""

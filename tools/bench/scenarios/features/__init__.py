@@ -1,0 +1,1 @@
+"""The scenarios that measure one feature beside the main jobs."""

@@ -1,0 +1,1 @@
+"""`ringlog cluster` and its subcommands."""

@@ -1,0 +1,1 @@
+"""The commands that examine or test brokers and their data."""

@@ -1,0 +1,1 @@
+"""Checks of a simulated cluster's replicas, disks and progress."""
