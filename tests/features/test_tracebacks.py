@@ -1,7 +1,10 @@
 """A dead letter has the traceback of the exception that failed its last attempt."""
 
+import logging
 import os
 from pathlib import Path
+
+import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.group.failure_reasons import MAX_TRACEBACK_BYTES
@@ -19,6 +22,12 @@ def descend(depth, error):
 
 def descend_again(depth, error):
     descend(depth, error)
+
+
+@pytest.fixture(autouse=True)
+def without_log(caplog):
+    """The exception's text has a lone surrogate, which xdist cannot send in a captured log."""
+    caplog.set_level(logging.CRITICAL, "ringlog.client")
 
 
 def raised():

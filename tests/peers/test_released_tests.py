@@ -63,6 +63,11 @@ MOVED = {
         'patch.setattr("ringlog.client.network.engine.time", clock); '
         'patch.setattr("ringlog.client.network.engine.monotonic_ns", clock.monotonic_ns)'
     ),
+    # A nack now logs its exception, whose lone surrogate xdist cannot send.
+    "def dead_letters(broker, *reasons):": (
+        '@__import__("unittest.mock").mock.patch("logging.Logger.log", lambda *_, **__: None)\n'
+        "def dead_letters(broker, *reasons):"
+    ),
     # The stand-in for threading.Thread dropped the arguments, which handler threads now have.
     "def __init__(self, target, **_):": "def __init__(self, target, args=(), **_):",
     "self._work = target\n": "self._work = lambda: target(*args)\n",

@@ -13,7 +13,7 @@ CHANGED_IN_PLACE = {
     "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "JournalScan", "Member",
     "PartitionReport", "RecoveryReport", "RunningRecord", "Session", "TimedCall",
     "AsyncScheduledDelivery", "ScheduledDelivery",
-    "Batch", "NativeProduce", "ProduceCall", "RunState", "Task", "Writer",
+    "Batch", "NativeProduce", "ProduceCall", "RunState", "Task", "WaitingAcquire", "Writer",
     "ModelBytesType", "ModelType",  # like msgspec's own, which a recursive type completes later
 }  # fmt: skip
 """Public structs that hold mutable state. Protocol messages are also exempt."""

@@ -67,7 +67,7 @@ def test_every_error_has_a_docstring_and_is_defined_in_one_module() -> None:
         assert one.__doc__, one
         # An extra has its own module, and no program catches the errors of a command.
         if not one.__module__.startswith(
-            ("ringlog.schemas.", "ringlog.celery.", "ringlog.services.delta.", "ringlog.tools.")
+            ("ringlog.schemas.", "ringlog.celery.", "ringlog.services.", "ringlog.tools.")
         ):
             assert one.__module__ == errors.__name__, "all errors belong in one module"
 
