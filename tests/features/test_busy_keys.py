@@ -49,10 +49,11 @@ class Handlers:
             await asyncio.to_thread(self.release.wait, TIMEOUT_S)
         self.blocking(record)
 
-    def finish(self, offsets):
+    def finish(self, offsets, kind="continue"):
         self.release.set()
         until(lambda: len(self.busy) >= len(offsets), lambda: len(self.busy))
-        assert self.busy == list(offsets)
+        # Shared mode promises no order: a returned lease can come back behind later records.
+        assert (sorted(self.busy) if kind == "shared" else self.busy) == list(offsets)
 
 
 @contextlib.contextmanager
@@ -84,7 +85,7 @@ def test_other_keys_pass_thousands_of_records_in_their_partition(tmp_path, clien
         consumer = clients.consumer(address, TOPIC, group_id=GROUP, **KINDS[kind])
         with running(consumer, clients.kind) as handlers:
             until(lambda: len(handlers.others) == 2)
-            handlers.finish(range(4000))
+            handlers.finish(range(4000), kind)
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -98,7 +99,7 @@ def test_large_values_stop_only_their_own_partition(tmp_path, clients, kind):
             send(address, [b"a", b"b"] * 15, partition=1, value=bytes(100_000))
             until(lambda: len(handlers.others) >= 30, consumer.health)
             assert sorted(handlers.others) == list(range(30))
-            handlers.finish(range(80))
+            handlers.finish(range(80), kind)
             until(lambda: 80 in handlers.others and not consumer.health().why)
 
 
@@ -115,7 +116,7 @@ def test_gaps_between_acks_leave_the_group_healthy_and_the_partition_named(tmp_p
             assert "orders-0: so many records wait for a busy key" in capfd.readouterr().err
             send(address, [b"a"], partition=1)
             wait_for_group(address, lambda group: group.partitions[1].committed == 1)
-            handlers.finish(range(0, 2 * pairs, 2))
+            handlers.finish(range(0, 2 * pairs, 2), kind)
 
 
 def test_records_behind_a_retry_stop_only_their_own_partition(tmp_path):

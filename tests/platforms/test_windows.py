@@ -31,7 +31,9 @@ def broker(windows):
 
 def test_the_programs_of_the_readme(windows, broker):
     readme = (ROOT / "README.md").read_text()
-    ingest, process, replay = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    programs = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
+    greeting, ingest, process, replay = programs
+    assert windows.run(greeting).strip() == "{'text': 'hello'}"
     windows.run(ingest)
     windows.run(process)
     assert windows.run(replay).strip() == "499500"

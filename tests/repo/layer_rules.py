@@ -249,6 +249,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "archive/archive.py": ("time", "waits between the attempts to read an object"),
     "archive/backups.py": ("concurrent", "downloads several packs at once"),
     "archive/span_tree.py": ("threading", "the threads that read a history share its pages"),
+    "broker/network/read_ahead.py": ("time", "reads the CPU time of ZeroMQ's threads"),
     "broker/network/reactor.py": ("*", "the event loop"),
     "broker/peers/link.py": ("*", "connects to a peer, with DNS on a separate thread"),
     "broker/network/connections.py": ("*", "closes TCP connections that ZeroMQ cannot close"),
