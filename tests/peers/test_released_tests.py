@@ -63,6 +63,10 @@ MOVED = {
         'patch.setattr("ringlog.client.network.engine.time", clock); '
         'patch.setattr("ringlog.client.network.engine.monotonic_ns", clock.monotonic_ns)'
     ),
+    'export_formats, "PROGRESS_LINE_S"': '"ringlog.tools.cli.records.export.PROGRESS_LINE_S"',
+    'input_files, "PROGRESS_INTERVAL_S"': (
+        '"ringlog.tools.cli.records.progress.PROGRESS_INTERVAL_S"'
+    ),
     # A nack now logs its exception, whose lone surrogate xdist cannot send.
     "def dead_letters(broker, *reasons):": (
         '@__import__("unittest.mock").mock.patch("logging.Logger.log", lambda *_, **__: None)\n'
