@@ -122,6 +122,32 @@ def test_a_failed_call_keeps_the_uncommitted_writes_of_acked_records(
     assert caplog.text.count("was not rolled back") == 1
 
 
+@pytest.mark.parametrize("kind", ["session", "driver without a status"])
+def test_other_connections_in_g_keep_the_writes_of_acked_records(broker, shop, tmp_path, kind):
+    def handle(record):
+        if record.offset == 2:
+            raise RejectRecord("no funds")
+        insert = f'INSERT INTO "order" VALUES ({record.offset})'
+        g.db.execute(sqlalchemy.text(insert) if kind == "session" else insert)
+
+    with closing(sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)) as raw:
+        plain = SimpleNamespace(execute=raw.execute, commit=raw.commit, rollback=raw.rollback)
+        g.db = sessionmaker(shop.database.engine)() if kind == "session" else plain
+        assert run(broker, handle, 4) == [2]
+        g.db.commit()
+    assert shop.stored() == [0, 1, 3]
+
+
+def test_a_session_in_g_is_rolled_back_after_a_failed_commit(broker, shop):
+    def handle(record):
+        g.db.add(shop.Order(id=max(1, record.offset)))
+        g.db.commit()
+
+    with sessionmaker(shop.database.engine)() as g.db:
+        assert run(broker, handle, 4) == [1]
+    assert shop.stored() == [1, 2, 3]
+
+
 def test_a_failed_call_keeps_the_callers_uncommitted_writes(broker, shop):
     write(shop, "flush", 100)
     assert run(broker, lambda record: 1 / record.offset, 2) == [0]
