@@ -47,9 +47,12 @@ from django.db import connection, transaction
 from ringlog.client import Consumer, RejectRecord
 from tests.fixtures.postgres import django_database
 
-settings.configure(DATABASES={"default": django_database(sys.argv[1]) | {"AUTOCOMMIT": False}})
+database = django_database(sys.argv[1]) | {"AUTOCOMMIT": sys.argv[3] != "settings"}
+settings.configure(DATABASES={"default": database})
 
 def book(record):
+    if transaction.get_autocommit():
+        transaction.set_autocommit(False)
     if record.offset == 1:
         raise RejectRecord("no stock")
     connection.cursor().execute("INSERT INTO booking VALUES (%s)", [record.offset])
@@ -61,10 +64,11 @@ with Consumer("t", bootstrap_servers=sys.argv[2], group_id="g") as consumer:
 """
 
 
-def test_a_failed_call_keeps_the_transaction_if_the_settings_turn_autocommit_off(postgres, broker):
+@pytest.mark.parametrize("autocommit_off_in", ["settings", "handler"])
+def test_a_failed_call_keeps_an_earlier_calls_transaction(postgres, broker, autocommit_off_in):
     url = postgres.new_database()
     query(url, "CREATE TABLE booking (id int)")
     make_topic(broker.address, "t", records=3)
-    command = [sys.executable, "-c", COMMITS_LATE, url, broker.address]
+    command = [sys.executable, "-c", COMMITS_LATE, url, broker.address, autocommit_off_in]
     subprocess.check_call(command, cwd=ROOT, env=environment())
     assert query(url, "SELECT id FROM booking ORDER BY 1") == [0, 2]
