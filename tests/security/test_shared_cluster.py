@@ -9,6 +9,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer, Consumer, LimitExceeded, NotAuthorized, Quota
 from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol.group_admin import RedriveRequest
+from ringlog.tools.cli import main
 from tests.backup.conftest import site  # noqa: F401 a fixture
 from tests.fixtures.clients import read
 from tests.fixtures.secured import SecuredBroker
@@ -144,6 +145,16 @@ def test_each_hint_names_the_least_right_that_is_enough(broker, admin):
                     broker.follow_hint(error.hint)
         rights = {(one.resource, one.operation) for one in admin.list_acls(user)}
         assert rights - {("group", "read")} == {("topic", one) for one in expected.split()}
+
+
+def test_a_refused_reset_command_suggests_the_right_to_read(broker, admin, capsys):
+    produce(broker, "orders")
+    key = broker.add_user("billing", "read", topic="orders")
+    command = ["group", "reset", "new", "orders", "--to", "earliest", "--create"]
+    command += ["-b", broker.address, "--credentials", str(key)]
+    assert main(command) != 0
+    broker.follow_hint(capsys.readouterr().err)
+    assert main(command) == 0
 
 
 def test_discards_corrections_and_backups_are_audited(site, entries, monkeypatch):

@@ -18,6 +18,7 @@ from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.network.engine import wall_ms
+from ringlog.client.network.rights_hints import needing
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of
 from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.options import (
@@ -205,7 +206,8 @@ def reset(
         target = place if place in _NAMED_POSITIONS else _time(place)
     with open_admin(bootstrap_servers) as admin:
         try:
-            before = admin.describe_group(group_id)
+            with needing(topic="read"):
+                before = admin.describe_group(group_id)
         except UnknownGroup:
             before = None  # `reset_group` reports an unknown group, with a hint
         moved = admin.reset_group(
