@@ -52,7 +52,7 @@ class Ensemble:
     """The shipped files, with only their paths, host names and ports changed."""
 
     def __init__(self, folder, version):
-        assert version in PAGE
+        assert version in (ROOT / "docs/reference/cluster.md").read_text()
         self.folder = folder
         home = cached(f"zookeeper-{version}", partial(zookeeper_from_maven, version=version))
         shell(commands_with("openssl req").replace("DNS:zk1", f"IP:{HOST}"), folder)
