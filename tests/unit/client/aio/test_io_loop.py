@@ -124,7 +124,10 @@ async def test_version_mismatch_is_reported_immediately() -> None:
     with ScriptedBroker({}) as broker:
         broker.apis[int(ApiKey.METADATA)] = (5, 6)
         broker.version = "7.0.0"
-        error = await error_of(broker.address)
+        client = client_of(broker.address, bootstrap_timeout_ms=60_000)
+        async with asyncio.timeout(30):
+            error = (await client.call(ANY_BROKER, ID, timeout_ms=60_000)).error
+        await client.close()
     assert isinstance(error, UnsupportedVersion)
     assert "7.0.0" in error.cause
 
