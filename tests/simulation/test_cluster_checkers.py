@@ -31,7 +31,7 @@ from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
 from ringlog.tools.simulator.violation import Violation
-from tests.simulation.fault_free_group import TOPIC, fault_free_options
+from tests.simulation.fault_free_group import TOPIC, FaultFreeWorld, fault_free_options
 
 STEPS = 3_000
 BUDGET = 40
@@ -208,6 +208,29 @@ def test_vote_for_a_wiped_candidate_is_not_a_double_vote() -> None:
     for broker in world.brokers.values():
         broker.crash(CrashMode.KILL)
     world._until(lambda: bool(wiped), 60_000_000, lambda: "no vote was granted")
+
+
+def test_no_disk_is_wiped_while_the_groups_lack_another_voter() -> None:
+    world = FaultFreeWorld(1)
+    world._begin()
+    victim = world.faults._victim
+    absent = next(broker for broker in world.brokers.values() if broker is not victim)
+    with mock.patch.object(world, "restart"):
+        absent.stop()
+        world.until(lambda: absent.number not in world.registry_service.shared.brokers)
+        world.start_member(0)
+        world.until(lambda: world.have_joined(1))
+    world.faults._wipe(world.stream("wipe"))
+    assert not world.lost_disks
+
+    for broker in world.brokers.values():
+        world.restart(broker)
+    voter = absent.directory_id
+    world.until(
+        lambda: all(voter in row.directories for row in world.topics["__groups"].partitions)
+    )
+    world.faults._wipe(world.stream("wipe"))
+    assert len(world.lost_disks) == 1
 
 
 def test_only_a_topic_being_deleted_may_commit_without_a_durable_majority() -> None:

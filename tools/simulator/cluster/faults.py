@@ -5,7 +5,7 @@ targets of the others.
 
 Only one replica of a partition is corrupted at a time. Another becomes eligible once the first has
 been re-replicated and may vote again. In runs that also wipe disks, all corruption and all wipes
-hit the same broker.
+hit the same broker. A wipe never takes the majority of a coordinator's voters.
 """
 
 import random
@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.tools.simulator.cluster.broker_process import (
     CAPACITY_BYTES,
@@ -255,10 +256,24 @@ class FaultInjector:
 
     def _wipe(self, rng: random.Random) -> None:
         self._victim.crash(rng.choice(POWER_CUTS))
-        if not self._victim.is_up and self._wipes < MAX_WIPES:
+        if not self._victim.is_up and self._wipes < MAX_WIPES and self._groups_outlast_a_wipe():
             self._wipes += 1
             self._world.lost_disks[self._victim.directory_id] = self._victim.disk
             self._victim.wipe()
+
+    def _groups_outlast_a_wipe(self) -> bool:
+        """Return True if each partition of the groups' topic has a majority without the victim.
+
+        That topic is created during the faults. A broker that was down then has no vote until it
+        has caught up, so a wipe would be a second failure, after which groups rightly stop.
+        """
+        topic = self._world.topics.get(GROUPS_TOPIC)
+        brokers = self._world.brokers.values()
+        others = {broker.directory_id for broker in brokers if broker is not self._victim}
+        return topic is None or all(
+            2 * len(others.intersection(row.directories)) > len(row.replicas)
+            for row in topic.partitions
+        )
 
     def _wall_clock(self, rng: random.Random) -> None:
         clock = self._random_broker(rng).clock
