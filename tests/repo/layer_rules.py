@@ -189,6 +189,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "queue select threading",
         "detects monkey-patching of these modules",
     ),
+    "client/frameworks.py": ("threading", "Django's connections belong to a thread"),
     "client/runtime/io_log.py": ("*", "a thread that logs on behalf of the I/O threads"),
     "client/producer/batching/accumulator.py": (
         "threading",
