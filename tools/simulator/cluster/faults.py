@@ -5,7 +5,7 @@ targets of the others.
 
 Only one replica of a partition is corrupted at a time. Another becomes eligible once the first has
 been re-replicated and may vote again. In runs that also wipe disks, all corruption and all wipes
-hit the same broker. A wipe never takes the majority of a coordinator's voters.
+hit the same broker. A wipe is skipped if it would leave a `__groups` partition no majority.
 """
 
 import random
