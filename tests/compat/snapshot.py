@@ -37,7 +37,7 @@ RELEASES = {path.stem[4:]: json.loads(path.read_text()) for path in sorted(FOLDE
 # A module's API is its `__all__`, or else the names that it defines and that the docs mention.
 MODULES = """
     client client.cluster_info client.group_info client.topic_info client.tracing envelope
-    idempotency pubsub queue schemas testing
+    django django.outbox idempotency pubsub queue schemas sqlalchemy testing
 """
 PROTOCOL_METHODS = """
     __enter__ __exit__ __aenter__ __aexit__ __iter__ __next__ __aiter__ __anext__ __await__

@@ -47,6 +47,7 @@ PUBLIC_SINCE = {
         "tests/cluster/test_client_rack.py",
         "tests/queue/test_other_processes.py",
     ),
+    "0.9.0": ("tests/frameworks/test_*.py", "tests/outbox/test_*.py"),
 }
 MOVED = {
     "ringlog.client.group.failure_causes": "ringlog.client.group.failures.causes",
