@@ -18,6 +18,7 @@ MOVED = {
     "ringlog.broker.config": "ringlog.broker.config.broker",
     "ringlog.client.admin": "ringlog.client.admin.sync",
     "ringlog.client.consumer": "ringlog.client.consumer.sync",
+    "ringlog.client.default_address": "ringlog._defaults",
     "ringlog.client.delivery": "ringlog.client.producer.delivery",
     "ringlog.client.fetcher": "ringlog.client.fetch.fetcher",
     "ringlog.client.health": "ringlog.client.fetch.health",

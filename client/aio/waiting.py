@@ -167,7 +167,8 @@ def started_coroutine(work: Callable[[], Awaitable[T]]) -> Coroutine[object, Non
     """Return an already started coroutine that awaits `work()` when a task runs it.
 
     The coroutine has taken one empty step. This avoids a "never awaited" warning if the loop is
-    dropped before the task first runs.
+    dropped before the task first runs. Pass it to `asyncio.Task`, never to `create_task`: a task
+    factory such as Sentry's awaits it in a wrapper, which Python refuses for a started coroutine.
     """
 
     async def step_and_work() -> T:

@@ -32,6 +32,7 @@ from ringlog.client.network.connections.direct_connection import DirectConnectio
 from ringlog.client.network.connections.pool import no_broker_error
 from ringlog.client.network.connections.probe import (
     ProbeState,
+    client_failure,
     connect_failure_reason,
     probe_address,
 )
@@ -352,7 +353,10 @@ class Client(Engine):
         """Resolve and probe `address` on a separate thread."""
 
         def run(timeout_s: float) -> None:
-            found = probe_address(address, timeout_s, unverified, token)
+            try:
+                found = probe_address(address, timeout_s, unverified, token)
+            except Exception as error:  # noqa: BLE001 the caller's error names it
+                found = client_failure(error)
             self._inbox.append(lambda now_ms: self._on_probed(address, token, found, now_ms))
             self._wake()
 

@@ -16,6 +16,7 @@ import queue
 import sys
 import threading
 
+from ringlog._logs import contain_errors
 from ringlog.client.runtime import forks
 from ringlog.client.runtime.green import is_green
 
@@ -23,7 +24,7 @@ MAX_LINES = 1_000
 EXIT_S = 1.0
 """How long to wait at exit for the queued log records to be written."""
 
-log = logging.getLogger("ringlog.client")
+log = contain_errors(logging.getLogger("ringlog.client"))
 
 _is_io_thread = contextvars.ContextVar("is_io_thread", default=False)
 """Unlike a `threading.local` from before gevent's patching, this is separate for each greenlet."""

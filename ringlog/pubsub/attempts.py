@@ -10,7 +10,9 @@ import logging
 import time
 from pathlib import Path
 
-log = logging.getLogger(__name__)
+from ringlog._logs import contain_errors
+
+log = contain_errors(logging.getLogger(__name__))
 
 _RETENTION_S = 7 * 24 * 3600
 _SWEEP_INTERVAL_S = 3600

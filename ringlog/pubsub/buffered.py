@@ -5,13 +5,14 @@ import contextlib
 import logging
 from typing import Any, Generic, Literal, Self, TypeVar, get_args
 
+from ringlog._logs import contain_errors
 from ringlog.client.aio import timers
 from ringlog.pubsub.aio import AsyncConsumer, AsyncProducer, AsyncPubSub
 from ringlog.pubsub.codec import Codec, Encoded
 from ringlog.pubsub.errors import Closed
 from ringlog.pubsub.sync import PubSub
 
-log = logging.getLogger(__name__)
+log = contain_errors(logging.getLogger(__name__))
 
 T = TypeVar("T")
 Backpressure = Literal["block", "drop_oldest", "drop_new"]

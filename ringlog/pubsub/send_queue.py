@@ -46,7 +46,8 @@ class SendQueue:
         self._batches = batches
         self._loop = asyncio.get_running_loop()
         self._sends: deque[_Send] = deque()
-        self._task = self._loop.create_task(self._send_all())
+        # An eager task factory would run the task to its end before the first `put`.
+        self._task = asyncio.Task(self._send_all())
         self._task.add_done_callback(self._on_task_done)
 
     def put(self, body: bytes, properties: Mapping[str, str]) -> asyncio.Future[None]:

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Generic, Self, TypeVar, get_args
 
+from ringlog._logs import contain_errors
 from ringlog.client.clock import monotonic
 from ringlog.client.runtime.failure_watch import note_failure
 from ringlog.client.runtime.signal_safe import RLock
@@ -36,7 +37,7 @@ from ringlog.pubsub.errors import Closed, LoginRefused, SchemaError, Subscriptio
 from ringlog.pubsub.link import Link
 from ringlog.pubsub.names import Topic, parse_topic
 
-log = logging.getLogger(__name__)
+log = contain_errors(logging.getLogger(__name__))
 
 T = TypeVar("T")
 

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import TypeVar
 
+from ringlog._logs import contain_errors
 from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import new_condition
 
-log = logging.getLogger(__name__)
+log = contain_errors(logging.getLogger(__name__))
 
 T = TypeVar("T")
 

@@ -13,6 +13,7 @@ from typing import Any
 import fastavro
 import msgspec
 
+from ringlog._logs import contain_errors
 from ringlog.client.values.value_types import describe
 from ringlog.schemas import graph, subjects
 from ringlog.schemas.derivation import Derivation
@@ -24,7 +25,7 @@ _HEADER = struct.Struct(">bi")
 _CACHED_SCHEMAS = 1_000
 _MAX_WARNINGS = 100
 
-log = logging.getLogger("ringlog.schemas")
+log = contain_errors(logging.getLogger("ringlog.schemas"))
 
 
 def schema_id(data: bytes | None) -> int | None:

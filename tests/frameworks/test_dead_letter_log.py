@@ -1,14 +1,17 @@
 """Dead letters are logged as errors, so that error trackers report them."""
 
+import asyncio
 import logging
 import threading
+from contextlib import contextmanager
 
 import pytest
 
-from ringlog.client import BadRecords, RejectRecord, RetryLater
+from ringlog.client import Admin, AsyncConsumer, BadRecords, RejectRecord, RetryLater
 from ringlog.client.group.failures.dead_letter_log import WINDOW_MS, DeadLetterLog
 from ringlog.client.record import Record
 from tests.fixtures.clients import consumer_of, make_topic, read
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 from tests.kit.test_worker import Shop
 
 SILENCING = """
@@ -176,8 +179,70 @@ def test_the_applications_logging_settings_do_not_silence_a_worker(tmp_path, bro
     assert "ValueError: the total is negative" in worker_log(shop, SILENCING, "charge", *options)
 
 
+def test_a_logger_that_is_disabled_by_name_stays_disabled(tmp_path, broker):
+    shop = Shop(tmp_path, broker.address)
+    shop.send({"total": -1})
+    code = 'import logging\nlogging.getLogger("ringlog.client").disabled = True\n'
+    assert "the total is negative" not in worker_log(shop, code, "charge")
+
+
 def test_sentry_gets_each_dead_letter_with_its_own_user(tmp_path, broker):
     shop = Shop(tmp_path, broker.address)
     shop.send({"customer": "a"}, {"customer": "b"}, {"customer": "c"})
     worker_log(shop, SENTRY, "book", "--concurrency=3")
     assert sorted(shop.lines("events")) == ["KeyError:a", "KeyError:b", "KeyError:c"]
+
+
+@contextmanager
+def handling_errors(emit, level=logging.ERROR):
+    handler = logging.Handler(level)
+    handler.emit = emit
+    logging.root.addHandler(handler)
+    try:
+        yield
+    finally:
+        logging.root.removeHandler(handler)
+
+
+@pytest.mark.parametrize("method", ["run", "run_batches"])
+def test_a_log_handler_that_raises_does_not_end_the_run(clients, broker, capsys, method):
+    with handling_errors(raising(OSError("the log's disk is full")), logging.WARNING):
+        run(clients, broker, raising(KeyError("totl")), method, records=2)
+    with Admin(broker.address) as admin:
+        assert admin.count_dead_letters("t", "g") == 2
+    assert "the log's disk is full" in capsys.readouterr().err
+
+
+def fail_in_asyncio(broker, beside):
+    async def main():
+        options = {"bootstrap_servers": broker.address, "group_id": "g", "max_attempts": 1}
+        async with AsyncConsumer("t", **options) as consumer:
+            await asyncio.gather(consumer.run(raising(KeyError("totl")), until_end=True), beside())
+
+    make_topic(broker.address, "t", records=1)
+    asyncio.run(main())
+
+
+def test_a_slow_handler_of_errors_does_not_block_the_event_loop(broker):
+    is_logging = threading.Event()
+    has_loop_run = threading.Event()
+    waits = []
+
+    def send_mail(_):
+        is_logging.set()
+        waits.append(has_loop_run.wait(WAIT_TIMEOUT_S))
+
+    async def other_task():
+        await asyncio.to_thread(is_logging.wait, WAIT_TIMEOUT_S)
+        has_loop_run.set()
+
+    with handling_errors(send_mail):
+        fail_in_asyncio(broker, other_task)
+    assert waits == [True]
+
+
+def test_a_handler_of_errors_may_need_the_event_loop(broker):
+    loops = []
+    with handling_errors(lambda _: loops.append(asyncio.get_running_loop())):
+        fail_in_asyncio(broker, lambda: asyncio.sleep(0))
+    assert len(loops) == 1

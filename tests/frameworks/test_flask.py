@@ -207,20 +207,17 @@ def test_a_single_thread_keeps_the_callers_objects_after_a_failure(broker, shop)
     assert shop.stored() == [100, 101, 103]
 
 
-def test_the_teardown_ends_a_session_that_belongs_to_the_thread(broker, shop):
-    session, errors = scoped_session(sessionmaker(shop.database.engine)), []
-
-    @shop.app.teardown_appcontext
-    def end_session(error):
-        errors.append(type(error))
-        session.remove()
+def test_a_scoped_session_recovers_without_the_applications_teardown(broker, shop):
+    session = scoped_session(sessionmaker(shop.database.engine))
+    teardowns = []
+    shop.app.teardown_appcontext(teardowns.append)
 
     def handle(record):
         session.add(shop.Order(id=max(1, record.offset)))
         session.commit()
 
     assert run(broker, handle, 4) == [1]
-    assert errors == [sqlalchemy.exc.IntegrityError]
+    assert teardowns == []
     assert shop.stored() == [1, 2, 3]
 
 
@@ -243,13 +240,3 @@ def test_a_connection_in_g_is_rolled_back_or_dropped(broker, shop, tmp_path, is_
 
     assert run(broker, handle, 3) == [1]
     assert shop.stored() == [0, 2]
-
-
-def test_a_teardown_that_raises_does_not_end_the_run(broker, shop, caplog):
-    @shop.app.teardown_appcontext
-    def fail(error):
-        if error is not None:
-            raise LookupError("no connection in g")
-
-    assert run(broker, lambda record: 1 / record.offset, 3) == [0]
-    assert "no connection in g" in caplog.text

@@ -6,8 +6,11 @@ import subprocess
 import sys
 import threading
 from contextlib import closing
+from unittest.mock import MagicMock
+from xmlrpc.client import ServerProxy
 
 import pytest
+from sqlalchemy.orm import scoped_session, sessionmaker
 
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.processes import environment
@@ -74,6 +77,15 @@ def test_several_threads_share_no_transaction(broker, caplog):
     with closing(sqlite3.connect(":memory:")) as connection:
         assert seen_by_handlers(broker, connection, 2, "bank") == [None, None]
     assert caplog.text.count("without the context variable 'bank'") == 1
+
+
+@pytest.mark.parametrize(
+    "value",
+    [ServerProxy("http://127.0.0.1:9"), MagicMock(), scoped_session(sessionmaker())],
+    ids=["RPC client", "mock", "scoped session"],
+)
+def test_an_object_that_only_has_a_connections_names_is_inherited(broker, value):
+    assert [one is value for one in seen_by_handlers(broker, value, 2)] == [True, True]
 
 
 def test_a_single_thread_has_the_callers_connection(broker):

@@ -36,7 +36,7 @@ PACKAGE_ORDER = {
     "storage": ("fs", "records", "state", "segments", "journal", "log", "compaction", "integrity"),
     "registry": ("placement", "zookeeper"),
     "client": (
-        *("protocol", "runtime", "values", "tables", "network", "fetch", "group"),
+        *("protocol", "runtime", "frameworks", "values", "tables", "network", "fetch", "group"),
         *("consumer", "producer", "admin", "jobs", "aio"),
     ),
     "broker": (
@@ -189,7 +189,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "queue select threading",
         "detects monkey-patching of these modules",
     ),
-    "client/frameworks.py": ("threading", "Django's connections belong to a thread"),
+    "client/frameworks/django.py": ("asyncio threading", "its connections belong to a thread"),
+    "client/frameworks/sqlalchemy.py": ("asyncio threading", "notes who uses each session"),
     "client/runtime/io_log.py": ("*", "a thread that logs on behalf of the I/O threads"),
     "client/producer/batching/accumulator.py": (
         "threading",

@@ -173,6 +173,11 @@ def dns_failure(host: str, error: Exception) -> ProbeResult:
     return ProbeResult(None, f"the name {host!r} does not resolve ({_text(error)})")
 
 
+def client_failure(error: Exception) -> ProbeResult:
+    """Return the result for an attempt that ended with an exception in this process."""
+    return ProbeResult(None, f"connecting raised {error!r} in the client")
+
+
 def connect_failure_reason(error: OSError, timeout_s: float) -> str:
     """Return the failure reason for a connect error or timeout."""
     if isinstance(error, TimeoutError):
