@@ -77,10 +77,14 @@ class DjangoTasks:
                 self._has_warned = True
                 log.warning(_STILL_MANUAL)
 
-        # Nobody waits for the check, because another task may occupy that thread for long. The
-        # thread works in order, so after one turn of the loop the check precedes the next query.
+        # Nobody waits for the check, because another task may occupy that thread for long.
         if uses_django() and (self._checking is None or self._checking.done()):
             self._checking = asyncio.Task(_on_djangos_thread(on_thread))
+
+    async def until_queued(self) -> None:
+        """Let a new check reach the thread, which works in order, before the next query does."""
+        if self._checking is not None:
+            await asyncio.sleep(0)
 
     def before_call(self) -> None:
         """Note nothing: another task's writes may come between those of any call."""

@@ -121,4 +121,4 @@ def test_the_error_names_an_exception_while_connecting(clients, broker, monkeypa
         pytest.raises(NoBrokerReachable, match="this sandbox forbids sockets"),
         clients.consumer(broker.address) as consumer,
     ):
-        consumer.partitions_for("t")
+        consumer.subscribe(["t"])
