@@ -199,6 +199,11 @@ def test_cluster_example_brokers_find_each_other(
             until(lambda: [row.broker_id for row in admin.describe_cluster().brokers] == [1, 2, 3])
 
 
+def assert_no_traceback(done):
+    printed = done.stdout + done.stderr
+    assert not re.search(r"Traceback|ERROR", printed), printed
+
+
 @pytest.mark.parametrize("last_byte", [b"\n", b"x"])
 def test_quickstart_round_trips_a_file(tmp_path: Path, last_byte: bytes) -> None:
     sent = bytes(range(256)) * 50 + b"\r\n\n" + last_byte
@@ -237,6 +242,7 @@ def test_quickstart_shows_the_jobs_and_keeps_running(tmp_path, options, data, cr
     (pid,) = re.findall(r"kill (\d+)$", done.stdout, re.MULTILINE)
     (again,) = re.findall(r"read again: +(.*)$", done.stdout, re.MULTILINE)
     try:
+        assert_no_traceback(done)
         for result in (crash, "1 dead letter", "replayed 100,000 of 100,000"):
             assert result in done.stdout
         read = subprocess.run(["bash", "-c", again], capture_output=True, check=True).stdout
@@ -255,6 +261,7 @@ def test_quickstart_cluster_shows_the_jobs_and_cleans_up(tmp_path):
         command, cwd=tmp_path, env=shell, capture_output=True, text=True, check=False
     )
     assert done.returncode == 0, done.stderr
+    assert_no_traceback(done)
     for result in ("has taken over", "1 dead letter", "replayed 100,000 of 100,000"):
         assert result in done.stdout
     (data,) = re.findall(r"data in (.*)", done.stderr)
