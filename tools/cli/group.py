@@ -5,12 +5,12 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 
 import click
 import msgspec
 from rich.console import Console
 from rich.live import Live
-from rich.table import Table
 from rich.text import Text
 
 from ringlog.client import Admin, UnknownGroup
@@ -21,6 +21,8 @@ from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.rights_hints import needing
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of
 from ringlog.storage.shell import shell_command
+from ringlog.tools.cli.confirmation import confirm, must_confirm, yes_option
+from ringlog.tools.cli.dry_runs import DryRun, print_dry_run
 from ringlog.tools.cli.options import (
     Amount,
     FiniteRange,
@@ -36,9 +38,10 @@ from ringlog.tools.cli.output import (
     print_json,
     print_table,
     say,
-    table_of,
     time_text,
 )
+from ringlog.tools.cli.terminal import layout
+from ringlog.tools.cli.terminal.settings import print_settings
 
 _NAMED_POSITIONS = ("earliest", "latest")
 _COLUMNS = ("partition", "owner", "committed", "end", "lag")
@@ -69,12 +72,18 @@ def command() -> None:
 def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List all groups.
 
-    A group named GROUP.redrive tracks which dead letters of GROUP have been redriven.
+    A terminal also gets each group's lag and its pending dead letters. A group named
+    GROUP.redrive tracks which dead letters of GROUP have been redriven.
     """
     with open_admin(bootstrap_servers) as admin:
         groups = admin.list_groups()
     if as_json:
         print_json([msgspec.to_builtins(row) for row in groups])
+        return
+    if sys.stdout.isatty():
+        from ringlog.tools.cli.terminal.listings import print_groups  # slow to import
+
+        print_groups(groups, bootstrap_servers)
         return
     print_table(
         ("group", "state", "mode", "members", "topics"),
@@ -99,10 +108,16 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
     metavar="SECONDS",
     help="Refresh at this interval until Ctrl-C.",
 )
+@click.option("--all", "show_all", is_flag=True, help="In a terminal, also show default settings.")
 @bootstrap_option
 @json_option
 def describe(
-    group_id: str, watch: float | None, bootstrap_servers: str | None, *, as_json: bool
+    group_id: str,
+    watch: float | None,
+    bootstrap_servers: str | None,
+    *,
+    show_all: bool,
+    as_json: bool,
 ) -> None:
     """Show the members, lag, settings and problems of GROUP_ID.
 
@@ -146,12 +161,23 @@ def describe(
                 for row in found.members
             ],
         )
-    settings = sorted(found.settings.items())
-    if found.share_auto_offset_reset:
-        settings.append(("share.auto.offset.reset", found.share_auto_offset_reset))
-    print_table(("setting", "value"), settings)
+    _print_settings(found, show_all=show_all)
     for text in _problems(found):
         say(f"warning: {text}")
+
+
+def _print_settings(found: GroupInfo, *, show_all: bool) -> None:
+    settings = dict(sorted(found.settings.items()))
+    if found.share_auto_offset_reset:
+        settings["share.auto.offset.reset"] = found.share_auto_offset_reset
+    if not sys.stdout.isatty():
+        print_table(("setting", "value"), settings.items())
+        return
+    from ringlog.broker.groups.state.settings import Settings  # only a terminal needs the defaults
+
+    defaults = msgspec.structs.asdict(Settings()) | {"share.auto.offset.reset": "latest"}
+    changed = [name for name, value in settings.items() if value != defaults.get(name)]
+    print_settings(settings, changed, show_all=show_all)
 
 
 @command.command()
@@ -173,6 +199,7 @@ def describe(
 @click.option("--force", is_flag=True, help="Reset even if the group has members.")
 @click.option("--dry-run", is_flag=True, help="Show the new offsets without applying them.")
 @click.option("--create", is_flag=True, help="Create the group if needed, to set where it starts.")
+@yes_option
 @bootstrap_option
 def reset(
     group_id: str,
@@ -192,31 +219,30 @@ def reset(
 
     Example: ringlog group reset billing orders --to earliest
     """
-    if (place is None) == (not offsets):
-        raise click.UsageError("give either --to PLACE or --offset PARTITION=OFFSET")
-    target: ResetTarget
-    if place is None:
-        target = {
-            _partition(name, topic): _number(text, "an offset, such as 1500")
-            for name, text in parse_settings(
-                offsets, "--offset", "PARTITION=OFFSET", "0=1500"
-            ).items()
-        }
-    else:
-        target = place if place in _NAMED_POSITIONS else _time(place)
+    target = _target(topic, place, offsets)
     with open_admin(bootstrap_servers) as admin:
         try:
             with needing(topic="read"):
                 before = admin.describe_group(group_id)
         except UnknownGroup:
             before = None  # `reset_group` reports an unknown group, with a hint
-        moved = admin.reset_group(
-            group_id, topic, target, force=force, dry_run=dry_run, create=create
-        )
-    rows = before.partitions if before else ()
-    old = {
-        row.partition: row.committed for row in rows if row.topic == topic and row.committed >= 0
-    }
+        rows = before.partitions if before else ()
+        old = {
+            row.partition: row.committed
+            for row in rows
+            if row.topic == topic and row.committed >= 0
+        }
+        move = partial(admin.reset_group, group_id, topic, force=force, create=create)
+        if must_confirm() and not dry_run:
+            # Apply the offsets that were shown, although `latest` moves on during the question.
+            target = move(target, dry_run=True)
+            lines = [
+                f"would move {topic}-{number} from offset {old.get(number, '-')} to {offset}"
+                for number, offset in sorted(target.items())
+            ]
+            cluster = DryRun(admin, bootstrap_servers).cluster()
+            confirm(f"Reset group {group_id}?", lambda: [cluster, *lines])
+        moved = move(target, dry_run=dry_run)
     print_table(
         ("partition", "current offset", "new offset")
         if dry_run
@@ -267,8 +293,16 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
     metavar="TOPIC",
     help="Keep the group, and delete only its offsets in this topic. Repeatable.",
 )
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Count its offsets, its lag and its pending dead letters. Change nothing.",
+)
+@yes_option
 @bootstrap_option
-def delete(group_id: str, topics: tuple[str, ...], bootstrap_servers: str | None) -> None:
+def delete(
+    group_id: str, topics: tuple[str, ...], bootstrap_servers: str | None, *, dry_run: bool
+) -> None:
     """Delete GROUP_ID and its offsets.
 
     The group must have no members or, with --topic, none that reads that topic. Its dead letters
@@ -277,6 +311,11 @@ def delete(group_id: str, topics: tuple[str, ...], bootstrap_servers: str | None
     Example: ringlog group delete mail --topic refunds
     """
     with open_admin(bootstrap_servers) as admin:
+        lines = partial(DryRun(admin, bootstrap_servers).delete_group, group_id, topics)
+        if dry_run:
+            print_dry_run(lines())
+            return
+        confirm(f"Delete {'these offsets of ' if topics else ''}group {group_id}?", lines)
         for topic in dict.fromkeys(topics):
             admin.delete_group(group_id, topic=topic)
             say(f"deleted the offsets of {group_id} in {topic}")
@@ -305,12 +344,11 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[GroupInfo], None]]:
         yield lambda found: live.update(_live_table(found), refresh=True)
 
 
-def _live_table(found: GroupInfo) -> Table:
+def _live_table(found: GroupInfo) -> Text:
     """Build the `--watch` table, with a timestamp because it goes stale if no broker responds."""
-    table = table_of(*_progress(found), _title(found))
-    lines = [f"as of {time_text(wall_ms())}", *_problems(found)]
-    table.caption, table.caption_justify = Text("\n".join(map(escape_text, lines))), "left"
-    return table
+    notes = [f"as of {time_text(wall_ms())}", *_problems(found)]
+    lines = [escape_text(_title(found)), *layout.table_lines(*_progress(found)), ""]
+    return Text("\n".join([*lines, *map(escape_text, notes)]))
 
 
 def _print_progress(found: GroupInfo) -> None:
@@ -374,6 +412,17 @@ def _problems(found: GroupInfo) -> list[str]:
         forget = shell_command("ringlog group delete", found.group_id, topic=topic)
         problems.append(f"no member reads {topic} (if the group is done with it, run {forget})")
     return problems
+
+
+def _target(topic: str, place: str | None, offsets: tuple[str, ...]) -> ResetTarget:
+    if (place is None) == (not offsets):
+        raise click.UsageError("give either --to PLACE or --offset PARTITION=OFFSET")
+    if place is not None:
+        return place if place in _NAMED_POSITIONS else _time(place)
+    return {
+        _partition(name, topic): _number(text, "an offset, such as 1500")
+        for name, text in parse_settings(offsets, "--offset", "PARTITION=OFFSET", "0=1500").items()
+    }
 
 
 def _time(text: str) -> int | datetime:

@@ -28,9 +28,9 @@ stopped when it exits. The guides and `--help` have examples.
 | 6 | Damaged data was found. |
 | 129, 130, 143 | Interrupted by SIGHUP (a closed terminal), Ctrl-C or SIGTERM. |
 
-Commands that connect to a cluster take `-b` and `--credentials`, unless they have `--target`.
+Commands that connect to a cluster take these options. Some have `--target` in place of `-b`.
 """
-_CONNECTION = ("--bootstrap-servers", "--credentials")
+_CONNECTION = ("--bootstrap-servers", "--credentials", "--context")
 _LEFT_TO_HELP = ("ringlog bench", "ringlog simulate", "ringlog soak")
 _MIN_REPEATED = 3
 """Fewer options than this are described again, to save the reader a look at another command."""

@@ -19,7 +19,7 @@ from ringlog.tools.cli.clusters import plan as plan_commands
 from ringlog.tools.cli.clusters.recover import recover
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, json_option, open_admin
-from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
+from ringlog.tools.cli.output import counted, print_json, print_table, print_text, say, time_text
 from ringlog.tools.cli.zookeeper import password as zookeeper_password
 from ringlog.tools.launch.cluster_command import local
 from ringlog.tools.launch.repeated_options import LastOne
@@ -162,10 +162,10 @@ def _print_status(found: ClusterStatus) -> None:
         for one in found.problems
         if one.kind not in SHOWN_APART
     ]
-    click.echo(f"{health}: {_unhealthy_reasons(found)}" if _unhealthy_reasons(found) else health)
+    print_text(f"{health}: {_unhealthy_reasons(found)}" if _unhealthy_reasons(found) else health)
     disconnected = [str(row.broker_id) for row in found.brokers if not row.connected]
     if disconnected:
-        click.echo(
+        print_text(
             f"broker {found.broker_id} has no connection to "
             f"these brokers: {', '.join(disconnected)}"
         )
@@ -296,7 +296,7 @@ def can_stop(
     else:
         click.echo(f"broker {broker} {'can' if check else 'CANNOT'} stop")
         for obstacle in check.obstacles:
-            click.echo(obstacle)
+            print_text(obstacle)
         if check.unreplicated:
             say(f"{counted(check.unreplicated, 'partition')} with one replica will be unavailable")
     return Exit.DONE if check else Exit.FAILED

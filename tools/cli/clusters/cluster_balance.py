@@ -5,7 +5,7 @@ import msgspec
 
 from ringlog.client.cluster_info import BalancerStatus
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
-from ringlog.tools.cli.output import escape_text, print_json
+from ringlog.tools.cli.output import print_json, print_text
 
 
 @click.group(name="balance")
@@ -49,4 +49,4 @@ def resume(bootstrap_servers: str | None) -> None:
 
 def print_balancer(found: BalancerStatus) -> None:
     """Print the balancer's state in one line."""
-    click.echo(escape_text(f"balancer ({found.mode}): {found.text}"))
+    print_text(f"balancer ({found.mode}): {found.text}")

@@ -26,9 +26,9 @@ from ringlog.tools.cli.options import Amount, bootstrap_option, json_option, ope
 from ringlog.tools.cli.output import (
     bar,
     counted,
-    escape_text,
     print_json,
     print_table,
+    print_text,
     say,
     time_text,
 )
@@ -332,7 +332,7 @@ def _show(plan: Plan, *, as_json: bool) -> None:
     if as_json:
         print_json(msgspec.to_builtins(plan))
         return
-    click.echo(escape_text(f"plan {plan.plan_id}: {_goal(plan)}; {_total(plan)}; {plan.state}"))
+    print_text(f"plan {plan.plan_id}: {_goal(plan)}; {_total(plan)}; {plan.state}")
     _print_moves(plan.moves)
     if plan.left_out:
         say(_left_out(plan))
@@ -368,15 +368,13 @@ def _print_moves(moves: Sequence[PlanMove]) -> None:
 def print_progress(plan: Plan) -> None:
     """Print the progress of a running plan and its active moves."""
     ended = sum(move.state in {"done", "dropped"} for move in plan.moves)
-    click.echo(
-        escape_text(
-            f"plan {plan.plan_id} is {plan.state}: {_goal(plan)}; {ended} of "
-            f"{counted(len(plan.moves), 'partition')} done, {_done(plan)}"
-        )
+    print_text(
+        f"plan {plan.plan_id} is {plan.state}: {_goal(plan)}; {ended} of "
+        f"{counted(len(plan.moves), 'partition')} done, {_done(plan)}"
     )
     print_active_moves(plan.moves)
     if plan.waits_because:
-        click.echo(escape_text(_waiting_message(plan)))
+        print_text(_waiting_message(plan))
 
 
 def print_active_moves(moves: Sequence[PlanMove]) -> None:
@@ -384,7 +382,7 @@ def print_active_moves(moves: Sequence[PlanMove]) -> None:
     if moving := [move for move in moves if move.state == "moving"]:
         _print_moves(moving)
     for line in _obstacles(moves):
-        click.echo(escape_text(line))
+        print_text(line)
 
 
 def _obstacles(moves: Sequence[PlanMove]) -> list[str]:

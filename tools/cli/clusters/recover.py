@@ -23,7 +23,7 @@ from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, PartitionInfo
 from ringlog.tools.cli.clusters.replicas import chosen_partitions
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option
-from ringlog.tools.cli.output import counted, escape_text, is_confirmed, say
+from ringlog.tools.cli.output import counted, is_confirmed, print_text, say
 
 REQUEST_TIMEOUT_MS = 10_000
 """Request timeout, which limits the wait for a broker that is permanently lost."""
@@ -172,7 +172,7 @@ def _print(found: list[RemainingReplicas], warnings: list[str]) -> None:
         say(line)
     for one in found:
         for line in one.lines():
-            click.echo(escape_text(line))
+            print_text(line)
 
 
 def _find_leaderless(

@@ -16,7 +16,7 @@ from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.clusters.comparison import ComparedRange, Comparison, Digest
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
-from ringlog.tools.cli.output import bar, escape_text, print_json, say
+from ringlog.tools.cli.output import bar, print_json, print_text, say
 
 PAUSE_S = 0.25
 MAX_SHOWN_DIFFERENCES = 20
@@ -94,15 +94,15 @@ def _show(topic: str, row: PartitionInfo, found: Comparison) -> None:
     is_empty = found.first_offset == found.end_offset
     if len(compared) > 1 and not found.differences and not is_empty:
         span = f"offsets {found.first_offset} to {found.end_offset} (exclusive)"
-        click.echo(escape_text(f"{name}: equal on brokers {', '.join(compared)}: {span}"))
+        print_text(f"{name}: equal on brokers {', '.join(compared)}: {span}")
     elif len(row.replicas) == 1 and not found.missing:
-        click.echo(escape_text(f"{name}: only one replica, so there is nothing to compare"))
+        print_text(f"{name}: only one replica, so there is nothing to compare")
     elif not found.missing and is_empty:
-        click.echo(escape_text(f"{name}: no records to compare"))
+        print_text(f"{name}: no records to compare")
     for broker, why in sorted(found.missing.items()):
-        click.echo(escape_text(f"{name}: broker {broker} was not compared: {why}"))
+        print_text(f"{name}: broker {broker} was not compared: {why}")
     for one in found.differences[:MAX_SHOWN_DIFFERENCES]:
-        click.echo(escape_text(f"{name}: {_text(one)}"))
+        print_text(f"{name}: {_text(one)}")
     if len(found.differences) > MAX_SHOWN_DIFFERENCES:
         say(f"and {len(found.differences) - MAX_SHOWN_DIFFERENCES} more; --json shows them")
     outliers = {broker for one in found.differences for broker in one.outliers}

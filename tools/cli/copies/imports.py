@@ -21,6 +21,7 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
     Brokers,
+    context_option,
     json_option,
     pattern,
     require_extra,
@@ -68,6 +69,7 @@ def command() -> None:
 @click.option(
     "--credentials", metavar="FILE", help="Key file for the target. Default: $RINGLOG_CREDENTIALS."
 )
+@context_option
 @click.option(
     "--topics",
     cls=AnyPattern,

@@ -20,7 +20,7 @@ from ringlog.tools.cli.copies.backup import checkpoint_options, progress_of
 from ringlog.tools.cli.copies.backup_requests import client_config
 from ringlog.tools.cli.copies.new_readers import warnings_about_readers
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import Brokers, json_option, parse_settings
+from ringlog.tools.cli.options import Brokers, context_option, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say
 from ringlog.tools.launch.repeated_options import LastOne
 
@@ -44,6 +44,7 @@ _REUSED_OFFSETS = (
 @click.option(
     "--credentials", metavar="FILE", help="Key file for the target. Default: $RINGLOG_CREDENTIALS."
 )
+@context_option
 @checkpoint_options
 @click.option(
     "--suffix",

@@ -1,8 +1,10 @@
 """`ringlog doctor`: query every broker and print the results of the checks in `doctor_checks`."""
 
 import os
+import sys
 import time
 from collections.abc import Sequence
+from contextlib import closing
 
 import click
 
@@ -11,7 +13,11 @@ from ringlog.client import Admin
 from ringlog.client.cluster_info import BrokerInfo
 from ringlog.client.errors import AuthenticationFailed, NoBrokerReachable, RinglogError
 from ringlog.client.network.connections.zmq_transport import HUNG_UP, NOT_A_BROKER
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import AT_CONTROLLER
+from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.runtime.config import bootstrap_addresses
+from ringlog.tools.cli.copies.backup_requests import client_config
 from ringlog.tools.cli.diagnosis.doctor_checks import (
     BrokerProbe,
     Check,
@@ -24,13 +30,15 @@ from ringlog.tools.cli.diagnosis.doctor_checks import (
 from ringlog.tools.cli.exits import Exit, one_line
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, json_option
 from ringlog.tools.cli.output import print_json, print_table
+from ringlog.tools.cli.terminal.checks import print_checks
 from ringlog.tools.cli.zookeeper.server_checks import zookeeper_checks
 
 
 @click.command(name="doctor")
+@click.option("--all", "show_all", is_flag=True, help="In a terminal, also show passed checks.")
 @bootstrap_option
 @json_option
-def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
+def command(bootstrap_servers: str | None, *, show_all: bool, as_json: bool) -> int:
     """Check every broker for problems and suggest fixes.
 
     Connects to the given and the advertised addresses. Checks each broker's version, clock, free
@@ -41,23 +49,44 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
     It also contacts the brokers' ZooKeeper servers. A single server, or one that does not answer,
     gets a note, which does not change the exit code.
 
+    A terminal gets the problems, the notes and the number of passed checks, and a note if the
+    cluster has no backup. A pipe gets a row for each check.
+
     Exit codes: 0 no problems; 1 problems found; 4 no broker reachable; 6 a partition is damaged.
 
     Example: ringlog doctor -b broker1:5555,broker2:5555
     """
     addresses = bootstrap_addresses(bootstrap_servers, os.environ)
     checks = _run_checks(addresses)
+    levels = {check.level for check in checks}
+    codec = f"Record codec of this installation: {speedups.describe()}"
     if as_json:
         print_json([check._asdict() for check in checks])
+    elif sys.stdout.isatty():
+        backup = _backup_notes(bootstrap_servers) if Level.OK in levels else []
+        print_checks([*checks, *backup], codec, show_all=show_all)
     else:
         print_table(("address", "check", "status", "details"), [tuple(check) for check in checks])
-        click.echo(f"Record codec of this installation: {speedups.describe()}")
-    levels = {check.level for check in checks}
+        click.echo(codec)
     if Level.DAMAGE in levels:
         return Exit.DAMAGED
     if Level.OK not in levels:
         return Exit.UNREACHABLE
     return Exit.FAILED if Level.WRONG in levels else Exit.DONE
+
+
+def _backup_notes(servers: str | None) -> list[Check]:
+    """Note a missing backup. The problems of an existing backup are among the other checks."""
+    try:
+        with closing(Client(client_config(servers, "-b"))) as client:
+            answer = client.call(AT_CONTROLLER, BackupRequest(), timeout_ms=BOOTSTRAP_TIMEOUT_MS)
+            found = answer.expect(BackupStatus)
+    except RinglogError as error:
+        return [Check("", "backup", Level.NOTE, f"not checked: {error.cause}")]
+    if found.object_store or found.problems:
+        return []
+    text = "no backup, so deleted records cannot be restored; set object_store on every broker"
+    return [Check("", "backup", Level.NOTE, text)]
 
 
 def _run_checks(addresses: Sequence[str]) -> list[Check]:

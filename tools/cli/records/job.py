@@ -11,6 +11,7 @@ from ringlog.client.jobs.positions import Position, file_state, read_positions
 from ringlog.client.jobs.writer import JobWriter
 from ringlog.client.protocol.owned_topics import JOBS_SUFFIX
 from ringlog.services.files.formats.lines import listed
+from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
     bootstrap_option,
@@ -68,6 +69,7 @@ def describe(topic: str, name: str, *, as_json: bool, bootstrap_servers: str | N
 @click.argument("topic")
 @click.argument("name")
 @click.option("--part", "parts", multiple=True, help="Forget only this file or part. Repeatable.")
+@yes_option
 @bootstrap_option
 def delete(topic: str, name: str, *, parts: tuple[str, ...], bootstrap_servers: str | None) -> None:
     """Forget a job, so that its next run sends everything again.
@@ -80,12 +82,14 @@ def delete(topic: str, name: str, *, parts: tuple[str, ...], bootstrap_servers: 
             raise InvalidArgument(
                 f"job {name!r} has no part {part!r}", hint=f"it has {listed(known)}"
             )
+    what = f"{listed(parts)} of job {name}" if parts else f"job {name}"
+    confirm(f"Delete {what}?", lambda: [f"the next run would send {listed(parts or known)} again"])
     settings = {"bootstrap_timeout_ms": BOOTSTRAP_TIMEOUT_MS}
     with closing(JobWriter(topic, name, bootstrap_servers, settings)) as writer:
         writer.start()
         for one in parts or [None]:
             writer.delete(None if one is None else known[one])
-    say(f"deleted {listed(parts)} of job {name}" if parts else f"deleted job {name}")
+    say(f"deleted {what}")
 
 
 def _jobs(topic: str, servers: str | None) -> dict[str, dict[str, Position]]:

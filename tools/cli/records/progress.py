@@ -11,6 +11,7 @@ from click.core import ParameterSource
 
 from ringlog.services.files.input_files import STDIN, InputFiles, ignore
 from ringlog.storage import shell
+from ringlog.tools.cli.options import named_context
 from ringlog.tools.cli.output import bar, counted, escape_text, say
 
 PROGRESS_INTERVAL_S = 10
@@ -64,6 +65,8 @@ def _command_around_skip(paths: Sequence[str]) -> tuple[list[str], list[str]]:
     """Return the words of the running command that go before `--skip N`, and those after it."""
     context = click.get_current_context()
     values = {**context.params, "credentials": os.environ.get("RINGLOG_CREDENTIALS")}
+    if named := named_context():
+        values["context"] = named.name
     files = [f"./{path}" if path.startswith("-") else path for path in paths]
     topic = context.params["topic"]
     words: list[str] = []

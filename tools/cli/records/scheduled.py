@@ -7,6 +7,7 @@ import click
 
 from ringlog.client import BatchProducer
 from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
     bootstrap_option,
@@ -98,9 +99,13 @@ def _text(data: bytes | None) -> str | None:
 @command.command()
 @click.argument("topic")
 @click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@yes_option
 @bootstrap_option
 def cancel(topic: str, ids: tuple[str, ...], bootstrap_servers: str | None) -> None:
     """Cancel records. An id that is not pending is ignored."""
+    confirm(
+        f"Cancel these scheduled records of {topic}?", lambda: [f"would cancel {', '.join(ids)}"]
+    )
     with _producer(bootstrap_servers) as producer:
         for delivery in [producer.cancel_scheduled(topic, one) for one in ids]:
             delivery.result()

@@ -8,6 +8,7 @@ import msgspec
 
 from ringlog.client.admin.access import acls_for
 from ringlog.client.protocol.access import Acl
+from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import print_json, print_table, say
 
@@ -71,6 +72,7 @@ def deny(bootstrap_servers: str | None, **rule: Any) -> None:  # noqa: ANN401  a
 
 @command.command()
 @click.option("--deny", "is_deny", is_flag=True, help="Remove deny rules instead of allow rules.")
+@yes_option
 @_rule_options
 def remove(bootstrap_servers: str | None, *, is_deny: bool, **rule: Any) -> None:  # noqa: ANN401  as `acls_for`
     """Remove rules. Give the pattern and operations exactly as `ringlog acl list` shows them.
@@ -78,6 +80,7 @@ def remove(bootstrap_servers: str | None, *, is_deny: bool, **rule: Any) -> None
     Example: ringlog acl remove billing --topic 'orders*' --operations write
     """
     acls = acls_for(effect="deny" if is_deny else "allow", **rule)
+    confirm("Remove these rules?", lambda: _lines("would remove", acls))
     with open_admin(bootstrap_servers) as admin:
         admin.remove_acls(acls)
     _report("removed", acls)
@@ -98,8 +101,15 @@ def list_acls(user: str | None, bootstrap_servers: str | None, *, as_json: bool)
 
 
 def _report(what: str, acls: Sequence[Acl]) -> None:
-    for user, effect, resource, pattern, operations in _rows(acls):
-        say(f"{what}: {effect} {user} {operations} on {resource} {pattern}".rstrip())
+    for line in _lines(what, acls):
+        say(line)
+
+
+def _lines(what: str, acls: Sequence[Acl]) -> list[str]:
+    return [
+        f"{what}: {effect} {user} {operations} on {resource} {pattern}".rstrip()
+        for user, effect, resource, pattern, operations in _rows(acls)
+    ]
 
 
 def _rows(acls: Sequence[Acl]) -> list[tuple[str, ...]]:

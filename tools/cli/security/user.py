@@ -12,6 +12,7 @@ from ringlog.client.errors import InvalidArgument, RinglogError, UnknownUser
 from ringlog.client.protocol.access import UserInfo
 from ringlog.client.runtime.credentials import Credentials, credentials_from, is_key
 from ringlog.storage.shell import shell_command
+from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.exits import Exit, exit_of
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say
@@ -106,10 +107,17 @@ def rotate(name: str, out: Path | None, bootstrap_servers: str | None, *, finish
 
 @command.command()
 @click.argument("name")
+@yes_option
 @bootstrap_option
 def remove(name: str, bootstrap_servers: str | None) -> None:
     """Remove a user and its ACLs, and close its connections. Its topics and groups stay."""
     with open_admin(bootstrap_servers) as admin:
+        confirm(
+            f"Remove user {name}?",
+            lambda: [
+                f"would remove {name}, with {counted(len(admin.list_acls(name)), 'ACL rule')}"
+            ],
+        )
         admin.remove_user(name)
     say(f"removed user {name}")
 

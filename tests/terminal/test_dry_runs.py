@@ -1,0 +1,116 @@
+"""`--dry-run` counts what a deletion would remove, and removes nothing."""
+
+import pytest
+
+from ringlog.client import BatchProducer, Consumer
+from tests.fixtures.waiting import until
+
+
+@pytest.fixture
+def dry_run(shop, broker, piped):
+    """Return the lines after the cluster's, and check that nothing has changed."""
+
+    def state():
+        topics = [shop.describe_topic(name) for name in shop.list_topics()]
+        starts = [[row.log_start for row in one.partitions] for one in topics]
+        return [one.config for one in topics], starts, shop.list_groups()
+
+    def run(line):
+        before = state()
+        code, out, err = piped(*line.split(), "--dry-run", "-b", broker.address)
+        assert (code, err) == (0, "nothing was changed\n")
+        assert state() == before
+        cluster, *lines = out.splitlines()
+        assert cluster == f"cluster {shop.describe_cluster().cluster_id} at {broker.address}"
+        return lines
+
+    return run
+
+
+def test_topic_delete(dry_run, broker):
+    with BatchProducer(broker.address) as producer:
+        producer.schedule("orders", b"later", delay_ms=3_600_000).result()
+    assert dry_run("topic delete orders") == [
+        "would delete topic orders, with 10 records in 2 partitions",
+        "would keep its 3 pending dead letters",
+        "orders is read by 2 groups:",
+        "  billing would lose 0 unprocessed records",
+        "  mail would lose 6 unprocessed records",
+        "would also delete 1 scheduled record",
+    ]
+
+
+def test_deleting_from_a_dead_letter_topic_counts_the_pending_letters(dry_run, shop):
+    shop.discard_dead_letters("orders", "billing", match=lambda letter: letter.offset == 7)
+    assert dry_run("topic delete orders.billing.dlq")[1:] == [
+        "would delete 2 pending dead letters of group billing"
+    ]
+    assert dry_run("topic delete-records orders.billing.dlq --partition 0 --before-offset 2") == [
+        "would delete 2 records of orders.billing.dlq-0, before offset 2",
+        "would delete 1 pending dead letter of group billing",
+    ]
+
+
+def test_topic_delete_records(dry_run, shop):
+    shop.delete_records("orders", 0, 1)
+    lines = dry_run("topic delete-records orders --partition 0 --before-offset 6")
+    assert lines[0] == "would delete 5 records of orders-0, before offset 6"
+    assert "  mail would lose 2 unprocessed records" in lines
+    lines = dry_run("topic delete-records orders --partition 0 --partition 1 --before-offset -1")
+    assert [line.split()[2] for line in lines[:2]] == ["9", "0"]
+
+
+def test_topic_alter(dry_run, shop):
+    lines = dry_run("topic alter orders --config retention.bytes=0")
+    assert lines[:2] == [
+        "would change retention.bytes of orders from -1 (unlimited) to 0",
+        "would delete up to about 10 of 10 records",
+    ]
+    assert "  mail would lose 6 unprocessed records" in lines
+    assert dry_run("topic alter orders --default retention.ms") == [
+        "would change retention.ms of orders from 1d to 7d",
+        "no record would be deleted",
+    ]
+    assert (
+        "compaction would delete"
+        in dry_run("topic alter orders --config cleanup.policy=compact")[1]
+    )
+    shop.alter_topic("orders", {"cleanup.policy": "compact", "retention.bytes": 0})
+    assert "up to about 10 of 10" in dry_run("topic alter orders --config cleanup.policy=delete")[1]
+    assert "at least 1 replica" in dry_run("topic alter --all --replication-factor 1")[0]
+
+
+def test_group_delete(dry_run):
+    assert dry_run("group delete billing") == [
+        "would delete group billing, with its settings and its offsets in 2 partitions",
+        "no record would be deleted; the group has 0 records left to process",
+        "would keep its 3 pending dead letters",
+    ]
+    assert dry_run("group delete mail --topic orders")[:2] == [
+        "would keep group mail, and delete its offsets in 2 partitions of orders",
+        "no record would be deleted; the group has 6 records left to process",
+    ]
+
+
+def test_a_dry_run_fails_where_the_command_would(shop, broker, piped):
+    with Consumer("orders", group_id="busy", bootstrap_servers=broker.address) as consumer:
+        until(lambda: consumer.poll(0.1))
+        for line in (
+            "topic delete nothing",
+            "topic delete-records orders --partition 2 --before-offset 1",
+            "topic delete-records orders --partition 0 --before-offset 11",
+            "topic delete-records orders --partition 0 --before-offset -2",
+            "topic alter orders --config retention=1d",
+            "topic alter orders --config storage=memory",
+            "topic alter orders --replication-factor 3",
+            "topic alter __groups --config retention.ms=1",
+            "topic delete __groups",
+            "topic delete-records __groups --partition 0 --before-offset -1",
+            "group delete nobody",
+            "group delete busy",
+            "group delete mail --topic nothing",
+        ):
+            dry = piped(*line.split(), "--dry-run", "-b", broker.address)
+            real = piped(*line.split(), "-b", broker.address)
+            assert real.code, line
+            assert (dry.code, dry.out) == (real.code, ""), line

@@ -1,0 +1,1 @@
+"""Named clusters for `--context`: their file, and the commands that manage it."""
