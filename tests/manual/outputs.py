@@ -19,29 +19,40 @@ TIMES = (
 ID = "|".join(IDS)
 TIME = "|".join(TIMES)
 VARYING = re.compile(f"({ID})|(?:{TIME})")
-BORDERS = re.compile(r"[\u2500-\u257f]")
 OMITTED = "..."
+COLUMNS = 100
+"""The width of the terminal that the pages show."""
 
 
 def lines_of(text):
-    """Drop blank lines, table borders and padding, which depend on the width of times and ids."""
-    lines = (" ".join(BORDERS.sub(" ", line).split()) for line in text.splitlines())
+    """Drop blank lines and padding, which depends on the width of times and ids."""
+    lines = (" ".join(line.split()) for line in text.splitlines())
     return [line for line in lines if line]
 
 
 def match(shown, printed):
-    """Return a map from the page's ids to the real ones, or None if the outputs differ."""
+    """Return a map from the page's ids to the real ones, or None if the outputs differ.
+
+    Real paths and ids have other lengths, so the real output may be wrapped at any space. A page
+    may also break a line that is too long for it, as the terminal would.
+    """
     pattern = ""
     examples = []
-    for line in lines_of(shown):
-        if line == OMITTED:
+    lines = [line for line in shown.splitlines() if line.strip()]
+    for line, following in zip(lines, [*lines[1:], OMITTED], strict=False):
+        if line.strip() == OMITTED:
             pattern += r"(?:.*\n)*?"
             continue
-        pieces = VARYING.split(line)  # every second piece is an id, or None for a time
-        pattern += re.escape(pieces[0])
+        pieces = VARYING.split(" ".join(line.split()))  # every second is an id, or None for a time
+        pattern += literal(pieces[0])
         for example, text in zip(pieces[1::2], pieces[2::2], strict=True):
-            pattern += (f"({ID})" if example else f"(?:{TIME})") + re.escape(text)
-        pattern += "\n"
+            pattern += (f"({ID})" if example else f"(?:{TIME})") + literal(text)
+        is_full = len(f"{line} {following.split()[0]}") > COLUMNS
+        pattern += r"\s" if is_full else "\n"
         examples += filter(None, pieces[1::2])
     found = re.fullmatch(pattern, "".join(f"{line}\n" for line in lines_of(printed)))
     return None if found is None else dict(zip(examples, found.groups(), strict=True))
+
+
+def literal(text):
+    return r"\s".join(map(re.escape, text.split(" ")))

@@ -1,4 +1,4 @@
-"""Follow the steps of a page as a reader would, in an empty folder and on free ports."""
+"""Follow a page's steps as a reader would: in a terminal, in an empty folder, on free ports."""
 
 import os
 import re
@@ -14,6 +14,7 @@ from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.clusters import free_base_port
 from tests.fixtures.processes import environment
 from tests.fixtures.software import ZOOKEEPER, require
+from tests.fixtures.terminals import Terminal, visible
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.manual import outputs
 from tests.manual.steps import Run, Save, Serve
@@ -26,11 +27,14 @@ NEEDS_ZOOKEEPER = re.compile(r"ringlog cluster local|test_failover")
 class Reader(ExitStack):
     def __init__(self, root, **variables):
         super().__init__()
-        self.root = root
         self.folder = root / "demo"
         self.folder.mkdir()
         (root / "backup").mkdir()
-        self.paths = {"/tmp/demo": str(self.folder), "/mnt/backup": str(root / "backup")}
+        self.paths = {
+            "/tmp/demo": str(self.folder),
+            "/mnt/backup": str(root / "backup"),
+            "~/.config": str(root / "config"),
+        }
         self.ids = {}
         """The real value of each address and id that the page shows."""
         usual = environment(
@@ -38,7 +42,10 @@ class Reader(ExitStack):
             PYTHONUNBUFFERED="1",
             PYTEST_ADDOPTS="",
             TZ="UTC",
+            TERM="dumb",  # no styles, and no progress bars
+            COLUMNS=str(outputs.COLUMNS),
             NO_PROXY=HOST,
+            XDG_CONFIG_HOME=self.paths["~/.config"],
         )
         self.variables = usual | variables
         self.use_address(self.address_for(DEFAULT_ADDRESS))
@@ -55,8 +62,8 @@ class Reader(ExitStack):
                 pairs = self.localized(step.command).split()[1:]
                 self.variables.update(pair.split("=") for pair in pairs)
             case Run() if step.keeps_running:
-                log = self.start(step)[1]
-                self.wait_for_output(step, lambda: self.read(log), more=outputs.OMITTED)
+                terminal = self.start(step)[1]
+                self.wait_for_output(step, lambda: self.read(terminal), more=outputs.OMITTED)
             case Run() if step.retries:
                 self.wait_for_output(step, lambda: self.run(step))
             case Run():
@@ -105,36 +112,35 @@ class Reader(ExitStack):
     def start(self, step):
         if NEEDS_ZOOKEEPER.search(step.command):
             require(*ZOOKEEPER)
-        log = self.root / f"{len(list(self.root.glob('*.log')))}.log"
+        terminal = self.enter_context(Terminal(outputs.COLUMNS))
         command = f"exec {self.command_for(step)}" if step.keeps_running else self.command_for(step)
-        with log.open("w") as file:
-            process = subprocess.Popen(
-                ["bash", "-o", "pipefail", "-c", command],
-                cwd=self.folder,
-                env=self.variables,
-                stdin=subprocess.DEVNULL,
-                stdout=file,
-                stderr=file,
-                start_new_session=True,
-            )
+        process = subprocess.Popen(
+            ["bash", "-o", "pipefail", "-c", command],
+            cwd=self.folder,
+            env=self.variables,
+            stdin=subprocess.DEVNULL,
+            stdout=terminal.device,
+            stderr=terminal.device,
+            start_new_session=True,
+        )
         self.callback(stop, process)
-        return process, log
+        return process, terminal
 
     def run(self, step):
-        process, log = self.start(step)
+        process, terminal = self.start(step)
         code = process.wait(2 * WAIT_TIMEOUT_S)
-        printed = self.read(log)
+        printed = self.read(terminal)
         if code != step.exit_code:
             assert step.retries, f"$ {step.command}\nexited with {code}:\n{printed}"
             return f"{printed}\nexited with {code}"
         return printed
 
-    def read(self, log):
+    def read(self, terminal):
         """Return a command's output, with the paths and the host name that the pages use."""
-        text = log.read_text()
+        text = visible(terminal.read())
         for shown, real in self.paths.items():
             text = text.replace(real, shown)
-        return re.sub(rf"(?<= ){re.escape(socket.gethostname())}(?= +│)", "laptop", text)
+        return re.sub(rf"(?<=\d  ){re.escape(socket.gethostname())}(?=  )", "laptop", text)
 
     def agrees(self, shown, printed):
         ids = outputs.match(shown, printed)

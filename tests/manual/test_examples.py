@@ -5,7 +5,7 @@ import pytest
 from tests.fixtures.paths import ROOT
 from tests.manual import outputs
 from tests.manual.reader import Reader
-from tests.manual.steps import steps_of
+from tests.manual.steps import Run, steps_of
 
 # These need a database or a Django project. tests/frameworks and tests/outbox run them.
 TESTED_ELSEWHERE = {"django", "flask", "outbox"}
@@ -51,3 +51,25 @@ def test_only_times_ids_and_omitted_lines_may_differ():
     assert outputs.match(shown, printed)["4711"] == "99"
     assert outputs.match(shown, printed.replace("2 records", "3 records")) is None
     assert outputs.match(shown, f"a warning\n{printed}") is None
+
+
+def test_a_page_may_break_only_lines_that_are_too_long():
+    long = "word " * 19 + "end"
+    assert outputs.match(f"{long}\nmore", f"{long} more") == {}
+    assert outputs.match("short\nmore", "short more") is None
+
+
+def test_the_commands_run_in_a_terminal(tmp_path):
+    follow("```console\n$ test -t 1 && test -t 2 && stty size <&1\n24 100\n```", tmp_path)
+
+
+def test_pages_show_the_terminals_layout_within_its_width():
+    wrong = [
+        f"{path.relative_to(ROOT)}: {line}"
+        for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
+        for step in steps_of(path.read_text())
+        if isinstance(step, Run)
+        for line in (step.output or "").splitlines()
+        if len(line) > outputs.COLUMNS or "┃" in line
+    ]
+    assert wrong == []
