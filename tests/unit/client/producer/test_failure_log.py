@@ -23,3 +23,5 @@ def test_each_failed_record_is_counted_once_within_a_minute(
     assert (failures.log_due(60_010), logged()[4:]) == (120_000, [])
     assert (failures.log_due(120_000), logged()[4:]) == (180_000, [32])
     assert failures.log_due(180_000) is None
+    assert {one.levelname for one in caplog.records} == {"ERROR"}
+    assert [one.undelivered_records for one in caplog.records] == logged()
