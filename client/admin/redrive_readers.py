@@ -4,11 +4,18 @@ Kafka's fetch request names no group. If a broker left one-group copies out of i
 would lose them by changing to a Kafka client, and so would a tool that copies the cluster.
 """
 
+import logging
 from collections.abc import Callable, Iterable
 
 from ringlog.client.errors import RinglogError
 from ringlog.client.group_info import GroupListing
+from ringlog.client.network.operations import Steps
 from ringlog.storage.records.one_group import ONE_GROUP_HEADER
+
+READERS_LOGGER = "ringlog.client.redrive"
+"""A caller that names the readers itself raises this logger's level, which saves the lookup too."""
+
+log = logging.getLogger(READERS_LOGGER)
 
 _SKIPPING = frozenset({"native", "share"})
 """The protocols whose members never get the copies for another group."""
@@ -28,22 +35,73 @@ def reader_warnings(
     verb: str = "will receive",
 ) -> list[str]:
     """Return warnings that name the other groups that get the copies in the source `topic`."""
-    again = f"{verb} these records again"
+    groups: Iterable[GroupListing] | RinglogError
     try:
-        others = [one for one in list_groups() if topic in one.topics and one.group_id != group_id]
+        groups = list_groups()
     except RinglogError as error:  # the redrive does not depend on this
+        groups = error
+    return _warnings(
+        groups,
+        topic,
+        group_id,
+        only_this_group=only_this_group,
+        verb=verb,
+        option="--only-this-group",
+    )
+
+
+def log_readers(
+    list_groups: Callable[[], Steps[list[GroupListing]]],
+    topic: str,
+    group_id: str,
+    *,
+    only_this_group: bool,
+    dry_run: bool,
+) -> Steps[None]:
+    """Log the same warnings for a program's redrive."""
+    if not log.isEnabledFor(logging.WARNING):
+        return
+    groups: Iterable[GroupListing] | RinglogError
+    try:
+        groups = yield from list_groups()
+    except RinglogError as error:  # as above
+        groups = error
+    for text in _warnings(
+        groups,
+        topic,
+        group_id,
+        only_this_group=only_this_group,
+        verb="would receive" if dry_run else "will receive",
+        option="only_this_group=True",
+    ):
+        log.warning("redrive for group %s: %s", group_id, text)
+
+
+def _warnings(
+    groups: Iterable[GroupListing] | RinglogError,
+    topic: str,
+    group_id: str,
+    *,
+    only_this_group: bool,
+    verb: str,
+    option: str,
+) -> list[str]:
+    """`option` is how the user asks for copies that only one group receives."""
+    again = f"{verb} these records again"
+    if isinstance(groups, RinglogError):
         which = "groups of Kafka clients" if only_this_group else "other groups"
-        return [f"any {which} that read {topic} {again}; cannot list the groups: {error}"]
+        return [f"any {which} that read {topic} {again}; cannot list the groups: {groups}"]
+    others = [one for one in groups if topic in one.topics and one.group_id != group_id]
     skipping = ", ".join(one.group_id for one in others if one.protocol in _SKIPPING)
     unknown = ", ".join(one.group_id for one in others if not one.protocol)
     kafka = ", ".join(one.group_id for one in others if one.protocol not in {"", *_SKIPPING})
     remedy = f"they must {_FILTER}"
     if not only_this_group:
-        remedy = f"even with --only-this-group, Kafka clients must {_FILTER}"
+        remedy = f"even with {option}, Kafka clients must {_FILTER}"
     warnings = []
     if skipping and not only_this_group:
         warnings.append(
-            f"other groups that read {topic} {again}: {skipping}; --only-this-group prevents that"
+            f"other groups that read {topic} {again}: {skipping}; {option} prevents that"
         )
     if kafka:
         warnings.append(f"groups of Kafka clients that read {topic} {again}: {kafka}; {remedy}")

@@ -146,3 +146,19 @@ def test_wide_deep_and_cut_values_do_not_stop_an_export(site):
 def test_pandas_keeps_large_optional_ids(site):
     site.send([{"other": 1}, {"id": 2**60 + 1}])
     assert int(site.consumer().replay_arrow("t", fields=True).read_pandas()["id"][1]) == 2**60 + 1
+
+
+def test_a_range_by_position_warns_too_and_names_an_emptied_partition(site, caplog):
+    site.admin.create_topic("t", partitions=2)
+    site.send(range(4), range(TIME_MS, TIME_MS + 4), partition=0)
+    site.admin.delete_records("t", 0, 2)
+    for since_ms, count, warns in ((TIME_MS + 3, 1, False), (TIME_MS, 2, True)):
+        caplog.clear()
+        assert len(list(site.consumer().replay("t", since_ms))) == count
+        assert ("t-0 before offset 2" in caplog.text) == warns
+        assert site.run("consume", "t", "--until-end", "--since", since_ms).count("\n") == count
+        assert site.err.count("may be incomplete") == warns
+    site.send([0], [TIME_MS], partition=1)
+    site.admin.delete_records("t", 1, 1)
+    with pytest.raises(OffsetOutOfRange, match=r"no record is left in t-1.*omit require_complete"):
+        list(site.consumer().replay("t", TIME_MS + 3, require_complete=True))

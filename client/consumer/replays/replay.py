@@ -154,13 +154,16 @@ class Replay:
         ends = yield from self._resolve_bound(reader, self._end, partitions, log_ends)
         if isinstance(self._end, int):
             ends = yield from self.filter.find_ends(ends, log_ends, self._timeout_ms)
-        if self._start is not None:
+        checks_start = self.filter.checks_start and not isinstance(self._start, Mapping)
+        log_starts: dict[TopicPartition, int] = {}
+        if self._start is not None or checks_start:
             log_starts = yield from reader._lookups.find_each(partitions, EARLIEST)
+        if self._start is not None:
             self._starts = yield from self._resolve_bound(
                 reader, self._start, partitions, log_ends, log_starts
             )
-        if not isinstance(self._start, Mapping):
-            yield from self.filter.check_start(reader._lookups, partitions)
+        if checks_start:
+            yield from self.filter.check_start(reader._lookups, log_starts)
         self._ends = {one: min(ends[one], log_ends[one]) for one in partitions}
 
     def next_records(self, reader: ConsumerCore) -> Operation[Iterable[Record] | None]:

@@ -111,6 +111,11 @@ class _Range:
         is_plain = (self.since, self.last, self.until) == (None, None, None)
         return "latest" if is_plain and not self.from_beginning else "earliest"
 
+    @property
+    def waits_for_new_records(self) -> bool:
+        """True if no option sets a start or an end, so that existing records are not shown."""
+        return self.offset_reset == "latest" and not self.until_end
+
     @cached_property
     def filter(self) -> RecordFilter:
         """The selection of records, which is that of a replay with `--exact`."""
@@ -166,7 +171,7 @@ class _Range:
 @click.option(
     "--require-complete",
     is_flag=True,
-    help="With --since: fail if records of the range may have been deleted. --exact only warns.",
+    help="With --since: fail if records of the range may have been deleted, instead of warning.",
 )
 @click.option("--include-redriven", is_flag=True, help="With --exact, keep those copies.")
 @click.option(
@@ -295,6 +300,11 @@ def _read_without_group(
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
         _assign_partitions(consumer, topics, span)
+        if span.since is not None:
+            _check_start(consumer, span.filter, bootstrap_servers)
+            consumer.seek_to_timestamp(span.since)
+        if span.waits_for_new_records and sys.stdout.isatty() and sys.stderr.isatty():
+            say("waiting for new records; use --from-beginning for older records")
         formatter = _CountingFormatter(write)
         with report_stalls(
             lambda: _progress_token(consumer, formatter), lambda: _stall_reason(consumer)
@@ -315,10 +325,26 @@ def _assign_partitions(consumer: Consumer, topics: Sequence[str], span: _Range) 
         if span.offset is not None:
             for number in span.partition:
                 consumer.seek(topics[0], number, span.offset)
-    if span.since is not None:
-        check = span.filter.check_start(consumer._lookups, sorted(consumer.assignment))  # noqa: SLF001 as in `replay`
-        consumer._run(check)  # noqa: SLF001 as in `replay`
-        consumer.seek_to_timestamp(span.since)
+
+
+def _check_start(consumer: Consumer, wanted: RecordFilter, bootstrap_servers: str | None) -> None:
+    """Warn or raise if records after `--since` may have been deleted."""
+    if not wanted.checks_start:
+        return
+    partitions = consumer.assignment
+    if wanted.is_strict:
+        log_starts = consumer.beginning_offsets(sorted(partitions))
+    else:
+        # A lookup would wait for a partition without a leader, and hold up the others. Reading
+        # reports such a partition.
+        with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
+            log_starts = {
+                TopicPartition(topic, row.partition): row.log_start
+                for topic in sorted({one.topic for one in partitions})
+                for row in admin.describe_topic(topic).partitions
+                if (topic, row.partition) in partitions and end_offset_error(topic, row) is None
+            }
+    consumer._run(wanted.check_start(consumer._lookups, log_starts))  # noqa: SLF001 as in `replay`
 
 
 def _seek_to_last(

@@ -398,3 +398,23 @@ def test_offset_out_of_range_from_position_gets_the_same_hint(
     monkeypatch.setattr(log, "position", position)
     assert main(["consume", "t", "--partition", "1", "--offset", "9", "--until-end"]) != Exit.DONE
     assert "outside; give an --offset in that range" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("options", "terminals", "has_hint"),
+    [
+        ([], {"stdout", "stderr"}, True),
+        ([], {"stdout"}, False),
+        ([], {"stderr"}, False),
+        (["--from-beginning"], {"stdout", "stderr"}, False),
+    ],
+)
+@pytest.mark.usefixtures("log")
+def test_only_a_terminal_is_told_that_older_records_are_left_out(
+    monkeypatch, options, terminals, has_hint
+):
+    for name in ("stdout", "stderr"):
+        monkeypatch.setattr(sys, name, Output(terminal=name in terminals))
+    assert main(["consume", "t", *options]) == Exit.INTERRUPTED
+    hint = b"waiting for new records; use --from-beginning for older records\n"
+    assert sys.stderr.raw_bytes.getvalue().strip() == (hint.strip() if has_hint else b"")
