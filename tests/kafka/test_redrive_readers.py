@@ -36,6 +36,7 @@ def test_redrive_and_resend_name_the_kafka_groups_and_the_header(capfd):
 
         text = dlq("redrive", "--dry-run")
         assert "again: audit; --only-this-group prevents that" in text
+        assert text.count("audit") == 1
         assert "again: warehouse; even with --only-this-group" in text
         for words in (["redrive", "--dry-run"], ["resend", "--record", "0@0", "--value", "two"]):
             text = dlq(*words, "--only-this-group")
@@ -43,4 +44,5 @@ def test_redrive_and_resend_name_the_kafka_groups_and_the_header(capfd):
             assert "if they use Kafka clients: spark;" in text
             assert "ringlog.redrive.group" in text
             assert "audit" not in text
+            assert text.count("warehouse") == 1
         assert dict(load().headers())["ringlog.redrive.group"] == b"ledger"

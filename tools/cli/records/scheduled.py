@@ -2,6 +2,8 @@
 
 import os
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import click
 
@@ -15,7 +17,14 @@ from ringlog.tools.cli.options import (
     open_admin,
     time_ms,
 )
-from ringlog.tools.cli.output import escape_text, print_json, print_table, say, timestamp_text
+from ringlog.tools.cli.output import (
+    escape_text,
+    print_json,
+    print_table,
+    say,
+    timestamp_text,
+    without_delivery_errors,
+)
 
 SHOWN_BYTES = 200
 
@@ -25,8 +34,14 @@ def command() -> None:
     """Add, list and cancel records that are delivered later."""
 
 
-def _producer(servers: str | None) -> BatchProducer:
-    return BatchProducer(servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS)
+@contextmanager
+def _producer(servers: str | None) -> Iterator[BatchProducer]:
+    """Each command waits for its deliveries, and so reports a failure itself."""
+    with (
+        without_delivery_errors(),
+        BatchProducer(servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as producer,
+    ):
+        yield producer
 
 
 @command.command()
