@@ -10,6 +10,7 @@ from ringlog.client.errors import (
     DeliveryExpired,
     DeliveryUnknown,
     InvalidTimestamp,
+    NoBrokerReachable,
     OutOfOrderSequence,
     PartitionDamaged,
     RecordTooLarge,
@@ -322,3 +323,16 @@ def test_batch_expires_at_once_after_a_stall_longer_than_its_timeout() -> None:
     world.now_ms += 10_000
     world.turn()
     assert len(world.ended) == 1
+
+
+def test_the_partitions_of_a_dead_broker_are_retried_in_one_request() -> None:
+    world = World()
+    world.lead(*[1] * 50)
+    for partition in range(50):
+        world.open(partition=partition)
+    world.give_id()
+    for _ in range(8):
+        produce = world.take()
+        assert len(produce.batches) == 50
+        world.fail(produce, NoBrokerReachable("refused"), sent=False)
+        world.wait(1_000)
