@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -49,11 +50,10 @@ class Handlers:
             await asyncio.to_thread(self.release.wait, TIMEOUT_S)
         self.blocking(record)
 
-    def finish(self, offsets, kind="continue"):
+    def finish(self, offsets):
         self.release.set()
         until(lambda: len(self.busy) >= len(offsets), lambda: len(self.busy))
-        # Shared mode promises no order: a returned lease can come back behind later records.
-        assert (sorted(self.busy) if kind == "shared" else self.busy) == list(offsets)
+        assert self.busy == list(offsets)
 
 
 @contextlib.contextmanager
@@ -85,7 +85,7 @@ def test_other_keys_pass_thousands_of_records_in_their_partition(tmp_path, clien
         consumer = clients.consumer(address, TOPIC, group_id=GROUP, **KINDS[kind])
         with running(consumer, clients.kind) as handlers:
             until(lambda: len(handlers.others) == 2)
-            handlers.finish(range(4000), kind)
+            handlers.finish(range(4000))
 
 
 @pytest.mark.parametrize("kind", KINDS)
@@ -99,7 +99,7 @@ def test_large_values_stop_only_their_own_partition(tmp_path, clients, kind):
             send(address, [b"a", b"b"] * 15, partition=1, value=bytes(100_000))
             until(lambda: len(handlers.others) >= 30, consumer.health)
             assert sorted(handlers.others) == list(range(30))
-            handlers.finish(range(80), kind)
+            handlers.finish(range(80))
             until(lambda: 80 in handlers.others and not consumer.health().why)
 
 
@@ -116,7 +116,7 @@ def test_gaps_between_acks_leave_the_group_healthy_and_the_partition_named(tmp_p
             assert "orders-0: so many records wait for a busy key" in capfd.readouterr().err
             send(address, [b"a"], partition=1)
             wait_for_group(address, lambda group: group.partitions[1].committed == 1)
-            handlers.finish(range(0, 2 * pairs, 2), kind)
+            handlers.finish(range(0, 2 * pairs, 2))
 
 
 def test_records_behind_a_retry_stop_only_their_own_partition(tmp_path):
@@ -157,3 +157,17 @@ def test_waiting_records_do_not_time_out_and_until_end_waits_for_them(tmp_path):
         with member(address, ack_timeout_ms=1000, buffer_memory=500_000) as consumer:
             consumer.run(handle, 4, until_end=True)
     assert seen == [(offset, 1) for offset in range(3000)]
+
+
+def test_a_key_that_fills_the_buffer_keeps_its_order_in_one_shared_member(tmp_path):
+    offsets = []
+
+    def handle(record):
+        time.sleep(0.0005)  # slower than the leases arrive
+        offsets.append(record.offset)
+
+    with broker_with_topic(tmp_path, partitions=2) as address:
+        send(address, [BUSY] * 2000, value=bytes(20_000))
+        with member(address, group_mode="shared", buffer_memory=1_000_000) as consumer:
+            consumer.run(handle, 4, until_end=True)
+    assert offsets == list(range(2000))
