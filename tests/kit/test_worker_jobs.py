@@ -65,7 +65,7 @@ def test_sigterm_finishes_the_batch_and_says_that_records_are_left(shop):
         process.terminate()
         until(lambda: b"stopping" in process.stderr.readline())
         (shop.folder / "hold").unlink()
-        log = log_of(process)
+        log = log_of(process, code=143)
     assert len(shop.lines("done")) == len(shop.lines("started"))
     assert f"stopped before the end: this process acked {len(shop.lines('done'))} records" in log
 

@@ -11,7 +11,7 @@ from ringlog.client import Admin, BatchProducer
 from tests.fixtures.clients import make_topic
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
-from tests.kit.test_worker import Shop
+from tests.kit.test_worker import Shop, logged
 
 pytestmark = pytest.mark.peers
 
@@ -104,3 +104,31 @@ def test_the_guide_loads_every_good_row_through_a_restart(tmp_path, broker, post
     with Admin(broker.address) as admin:
         letters = admin.list_dead_letters("orders", "loader")
     assert sorted(int(one.record.key) for one in letters) == list(bad)
+
+
+def test_the_guides_worker_replaces_its_dead_connection(tmp_path, broker, postgres):
+    import psycopg
+
+    url = postgres.new_database()
+
+    def query(text):
+        with psycopg.connect(url) as database:
+            cursor = database.execute(text)
+            return cursor.description and [row[0] for row in cursor]
+
+    query("CREATE TABLE rides (id int PRIMARY KEY)")
+    shop = Shop(tmp_path, broker.address)
+    guide = (ROOT / "docs/guides/workers.md").read_text()
+    program = re.search(r"# rides\.py\n(.*?)```", guide, re.DOTALL)[1]
+    (tmp_path / "shop.py").write_text(f"{program}\nos.environ['DATABASE_URL'] = {url!r}\n")
+    shop.send(0)
+    options = ("--lifespan", "shop:lifespan", "--reopen-lifespan", "--pause-on-outage")
+    with shop.worker("store", *options) as process, BatchProducer(shop.address) as producer:
+        until(lambda: query("SELECT id FROM rides"))
+        postgres.stop()
+        for number in range(1, 20):
+            producer.send(shop.name, b"%d" % number)
+        logged(process, "cannot open the lifespan")
+        postgres.start()
+        until(lambda: len(query("SELECT id FROM rides")) == 20)
+    assert shop.dead_letters() == 0

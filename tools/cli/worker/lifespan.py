@@ -3,7 +3,7 @@
 import functools
 import inspect
 import traceback
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -13,7 +13,7 @@ from contextlib import (
     contextmanager,
     nullcontext,
 )
-from typing import Any
+from typing import Any, Self
 
 from ringlog.client.errors import ClientError, InvalidArgument
 from ringlog.tools.cli.worker.function import import_object
@@ -39,17 +39,31 @@ def load_lifespan(target: str) -> Lifespan:
     return contextmanager(function) if inspect.isgeneratorfunction(function) else function
 
 
-@contextmanager
-def opened(lifespan: Lifespan, *, has_one_caller: bool) -> Iterator[None]:
-    """Run the block inside the lifespan, which closes normally however the block ends."""
-    stack = ExitStack()
-    with _reporting("opening"), _sqlite_for_any_thread() if has_one_caller else nullcontext():
-        stack.enter_context(_blocking(lifespan()))
-    try:
-        yield
-    finally:
+class OpenLifespan:
+    """The lifespan of a blocking function. It closes normally however its `with` block ends."""
+
+    def __init__(self, lifespan: Lifespan, *, has_one_caller: bool) -> None:
+        self._lifespan = lifespan
+        self._has_one_caller = has_one_caller
+        self._stack = ExitStack()
+
+    def __enter__(self) -> Self:
+        with _reporting("opening"):
+            self.open()
+        return self
+
+    def __exit__(self, *_: object) -> None:
         with _reporting("closing"):
-            stack.close()
+            self.close()
+
+    def open(self) -> None:
+        """Run the lifespan up to its `yield`."""
+        with _sqlite_for_any_thread() if self._has_one_caller else nullcontext():
+            self._stack.enter_context(_blocking(self._lifespan()))
+
+    def close(self) -> None:
+        """Run the rest of the lifespan, if it is open."""
+        self._stack.close()
 
 
 @contextmanager
@@ -84,21 +98,33 @@ def _sqlite_for_any_thread() -> Iterator[None]:
             names["connect"] = original
 
 
-@asynccontextmanager
-async def opened_async(lifespan: Lifespan) -> AsyncIterator[None]:
-    """Like `opened`, for a blocking or an async lifespan."""
-    stack = AsyncExitStack()
-    with _reporting("opening"):
-        manager = lifespan()
-        if isinstance(manager, AbstractAsyncContextManager):
-            await stack.enter_async_context(manager)
-        else:
-            stack.enter_context(_blocking(manager))
-    try:
-        yield
-    finally:
+class AsyncOpenLifespan:
+    """Like `OpenLifespan`, for an async function, whose lifespan may be blocking or async."""
+
+    def __init__(self, lifespan: Lifespan) -> None:
+        self._lifespan = lifespan
+        self._stack = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        with _reporting("opening"):
+            await self.open()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
         with _reporting("closing"):
-            await stack.aclose()
+            await self.close()
+
+    async def open(self) -> None:
+        """Run the lifespan up to its `yield`."""
+        manager = self._lifespan()
+        if isinstance(manager, AbstractAsyncContextManager):
+            await self._stack.enter_async_context(manager)
+        else:
+            self._stack.enter_context(_blocking(manager))
+
+    async def close(self) -> None:
+        """Run the rest of the lifespan, if it is open."""
+        await self._stack.aclose()
 
 
 def _blocking(manager: object) -> AbstractContextManager[object]:

@@ -8,9 +8,7 @@ from ringlog.client import Admin, AsyncConsumer, Consumer, RinglogError
 log = logging.getLogger("ringlog.worker")
 
 
-def log_totals(
-    consumer: Consumer | AsyncConsumer | None, settings: dict[str, Any], *, has_reached_end: bool
-) -> None:
+def log_totals(consumer: Consumer | AsyncConsumer | None, settings: dict[str, Any]) -> None:
     """Log what a closed consumer did. It is None if it never joined its group."""
     if consumer is None:
         log.warning("stopped before the end, without having joined the group")
@@ -20,7 +18,7 @@ def log_totals(
         f"this process acked {totals.records_acked} records, rejected {totals.records_rejected} "
         f"and had {totals.records_nacked} failed attempts"
     )
-    if has_reached_end:
+    if consumer.reached_end:
         log.info("reached the end: %s; %s", text, _dead_letters(settings))
     else:
         log.warning("stopped before the end: %s; run it again to continue", text)

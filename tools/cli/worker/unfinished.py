@@ -72,10 +72,11 @@ class UnfinishedCalls:
         return handle
 
     @contextmanager
-    def limiting_exit(self) -> Iterator[None]:
+    def limiting_exit(self, exit_code: Callable[[], int]) -> Iterator[None]:
         """If the block leaves a call unfinished, limit the wait for threads that follows it.
 
         Otherwise there is no limit, because those threads may do the work of acked records.
+        `exit_code` returns the code for a block that has not failed.
         """
         failure = None
         try:
@@ -85,16 +86,17 @@ class UnfinishedCalls:
             raise
         finally:
             if self._running_threads or self._was_cancelled:
-                timer = threading.Timer(EXIT_WAIT_S, _exit, [failure])
+                code = exit_code() if failure is None else Exit.FAILED
+                timer = threading.Timer(EXIT_WAIT_S, _exit, [failure, code])
                 timer.daemon = True
                 timer.start()
                 atexit.register(timer.cancel)  # the first to run, once all threads have ended
 
 
-def _exit(failure: BaseException | None) -> None:
+def _exit(failure: BaseException | None, code: int) -> None:
     try:
         log.warning("exiting without the threads of unfinished calls", exc_info=failure)
         atexit._run_exitfuncs()  # noqa: SLF001 the application's producers and logs must flush
         sys.stdout.flush()
     finally:
-        os._exit(Exit.DONE if failure is None else Exit.FAILED)
+        os._exit(code)

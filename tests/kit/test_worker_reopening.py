@@ -1,0 +1,153 @@
+"""`ringlog worker --reopen-lifespan`, and the exit codes of `--until-end`."""
+
+import signal
+
+import pytest
+
+from ringlog.client import BatchProducer
+from ringlog.tools.cli import main
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.kit.test_worker import address, logged, shop  # noqa: F401 fixtures
+
+# ruff: noqa: F811 the fixtures are imported
+
+DATABASE = """
+import contextvars, signal
+
+connection = contextvars.ContextVar("connection")
+
+def server():
+    return (HERE / "server").read_text()
+
+def connect():
+    signal.signal(signal.SIGUSR1, signal.SIG_IGN)  # fails outside the main thread
+    if server() == "down":
+        note("events", "refused")
+        sys.exit("cannot connect")
+    token = connection.set(server())
+    note("events", "opened")
+    yield
+    note("events", "closed")
+    connection.reset(token)
+    if server() == "down":
+        raise KeyError("cannot say goodbye")
+
+async def connect_async():
+    while server() == "silent":
+        note("events", "hanging")
+        await asyncio.sleep(600)
+    async with asyncio.TaskGroup():
+        for _ in connect():
+            yield
+
+def store(number: int):
+    if number < 0:
+        note("events", "slow")
+        while (HERE / "hold").exists():
+            time.sleep(0.01)
+        note("events", "finished")
+    elif connection.get() != server():
+        raise ConnectionError("the connection is closed")
+    note("done", number)
+
+async def store_async(number: int): store(number)
+def store_all(numbers: list[int]): [store(one) for one in numbers]
+"""
+REOPENS = ("--reopen-lifespan", "--retry-backoff", "0.06", "--retry-backoff-max", "0.1")
+
+
+def set_server(shop, name):
+    (shop.folder / "next").write_text(name)
+    (shop.folder / "next").replace(shop.folder / "server")
+
+
+def send(shop, *numbers):
+    with BatchProducer(shop.address, value_serializer="json") as producer:
+        for number in numbers:
+            producer.send(shop.name, number)
+
+
+@pytest.fixture
+def database(shop):
+    with (shop.folder / "shop.py").open("a") as module:
+        module.write(DATABASE)
+    set_server(shop, "first")
+    shop.send(0)
+    return shop
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "store --lifespan shop:connect",
+        "store --lifespan shop:connect --concurrency 4 --processes 1",
+        "store_all --lifespan shop:connect --batch 5",
+        "store_async --lifespan shop:connect_async --concurrency 4",
+    ],
+)
+def test_a_paused_worker_replaces_its_dead_connection(database, words):
+    with database.worker(*words.split(), *REOPENS) as process:
+        until(lambda: database.lines("done"))
+        set_server(database, "down")
+        send(database, *range(1, 20))
+        until(lambda: database.lines("events").count("refused") >= 2)
+        set_server(database, "second")
+        until(lambda: len(set(database.lines("done"))) == 20)
+        process.terminate()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    events = [one for one in database.lines("events") if one != "refused"]
+    assert events == ["opened", "closed"] * 2
+    assert database.dead_letters() == 0
+
+
+def test_the_lifespan_stays_open_while_a_call_is_running(database):
+    (database.folder / "hold").touch()
+    options = ("--lifespan", "shop:connect", "--concurrency", "3", "--max-processing", "4")
+    with database.worker("store", *options, *REOPENS) as process:
+        send(database, -1)
+        until(lambda: "slow" in database.lines("events"))
+        set_server(database, "second")
+        send(database, *range(1, 20))
+        logged(process, "not reopening the lifespan, because an earlier call is still running")
+        (database.folder / "hold").unlink()
+        until(lambda: len(set(database.lines("done"))) == 21)
+    assert database.lines("events")[:5] == ["opened", "slow", "finished", "closed", "opened"]
+
+
+def test_a_signal_ends_a_worker_whose_lifespan_hangs(database):
+    with database.worker("store_async", "--lifespan", "shop:connect_async", *REOPENS) as process:
+        until(lambda: database.lines("done"))
+        set_server(database, "silent")
+        send(database, *range(1, 20))
+        until(lambda: "hanging" in database.lines("events"))
+        process.terminate()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert database.dead_letters() == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "complaint"),
+    [([], "needs --lifespan"), (["--lifespan", "a:b", "--max-pause", "0"], "has no effect")],
+)
+def test_reopening_needs_a_lifespan_and_a_pause(capfd, options, complaint):
+    words = ["worker", "a:c", "--topic", "t", "--group", "g", "--reopen-lifespan", *options]
+    assert main(words) == 2
+    assert complaint in capfd.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("words", "number"),
+    [
+        ("charge", signal.SIGTERM),
+        ("charge_async", signal.SIGINT),
+        ("charge --processes 1", signal.SIGTERM),
+        ("in_pool", signal.SIGHUP),
+    ],
+)
+def test_a_job_that_is_stopped_exits_with_the_signals_code(shop, words, number):
+    (shop.folder / "hold").touch()
+    shop.send({"total": 1}, {"total": 2})
+    with shop.worker(*words.split(), "--until-end", "--shutdown-timeout", "0") as process:
+        until(lambda: shop.lines("started"))
+        process.send_signal(number)
+        assert process.wait(WAIT_TIMEOUT_S) == 128 + number
