@@ -7,6 +7,7 @@ would lose them by changing to a Kafka client, and so would a tool that copies t
 import logging
 from collections.abc import Callable, Iterable
 
+from ringlog._logs import contain_errors
 from ringlog.client.errors import RinglogError
 from ringlog.client.group_info import GroupListing
 from ringlog.client.network.operations import Steps
@@ -15,7 +16,7 @@ from ringlog.storage.records.one_group import ONE_GROUP_HEADER
 READERS_LOGGER = "ringlog.client.redrive"
 """A caller that names the readers itself raises this logger's level, which saves the lookup too."""
 
-log = logging.getLogger(READERS_LOGGER)
+log = contain_errors(logging.getLogger(READERS_LOGGER))
 
 _SKIPPING = frozenset({"native", "share"})
 """The protocols whose members never get the copies for another group."""
