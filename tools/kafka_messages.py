@@ -19,24 +19,26 @@ from typing import Any
 
 from ringlog.broker.kafka.codec import in_range
 
-KAFKA_VERSION = "4.3.1"
+KAFKA_VERSIONS = ("4.3.1", "3.9.1")
+"""Kafka 4 removed old versions and their fields. An API that offers one uses Kafka 3's schema."""
 
 TIERS: dict[str, dict[str, tuple[int, int]]] = {
     "core": {
         # Versions 0 to 2 are offered but refused: without them, librdkafka does not compress.
         "Produce": (0, 9),
-        "Fetch": (4, 12),
-        "ListOffsets": (1, 8),
+        "Fetch": (4, 13),  # earlier versions return the old message formats
+        "ListOffsets": (0, 8),
         "Metadata": (0, 12),
         "ApiVersions": (0, 4),
         "InitProducerId": (0, 4),
-        "OffsetForLeaderEpoch": (2, 4),
+        "OffsetForLeaderEpoch": (0, 4),
         "SaslHandshake": (0, 1),  # version 0 is refused, but librdkafka looks for it
         "SaslAuthenticate": (0, 2),
     },
     "groups": {
         "FindCoordinator": (0, 4),
-        "OffsetCommit": (2, 9),
+        # Version 0 of these two means a separate set of offsets, which Kafka kept in ZooKeeper.
+        "OffsetCommit": (1, 9),
         "OffsetFetch": (1, 9),
         "JoinGroup": (0, 9),
         "Heartbeat": (0, 4),
@@ -70,10 +72,10 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         "ListTransactions": (0, 1),
     },
     "admin": {
-        "CreateTopics": (2, 7),
-        "DeleteTopics": (1, 6),
+        "CreateTopics": (0, 7),
+        "DeleteTopics": (0, 6),
         "DeleteRecords": (0, 2),
-        "DescribeConfigs": (1, 4),
+        "DescribeConfigs": (0, 4),
         "AlterConfigs": (0, 2),
         "CreatePartitions": (0, 3),
         "IncrementalAlterConfigs": (0, 1),
@@ -81,17 +83,17 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         "ListConfigResources": (0, 1),
     },
     "access": {
-        "DescribeAcls": (1, 3),
-        "CreateAcls": (1, 3),
-        "DeleteAcls": (1, 3),
+        "DescribeAcls": (0, 3),
+        "CreateAcls": (0, 3),
+        "DeleteAcls": (0, 3),
         "DescribeClientQuotas": (0, 1),
         "AlterClientQuotas": (0, 1),
         "DescribeUserScramCredentials": (0, 0),
         "AlterUserScramCredentials": (0, 0),
     },
     "replicas": {
-        "AlterReplicaLogDirs": (1, 2),
-        "DescribeLogDirs": (1, 4),
+        "AlterReplicaLogDirs": (0, 2),
+        "DescribeLogDirs": (0, 4),
         "ElectLeaders": (0, 2),
         "AlterPartitionReassignments": (0, 1),
         "ListPartitionReassignments": (0, 0),
@@ -179,14 +181,23 @@ def _classes(message: _Message, uses: Counter[str]) -> Iterator[str]:
         yield head + "".join(_field(message, field, names) for field in fields)
 
 
-def generate(jar: zipfile.ZipFile, tier: str) -> str:
+def _schema(jars: list[zipfile.Path], name: str, first: int, last: int) -> Json:
+    """Return a message's schema from the newest release of Kafka that has all these versions."""
+    for jar in jars:
+        text = (jar / f"common/message/{name}.json").read_text(encoding="utf-8")
+        schema: Json = json.loads(re.sub(r"(?m)^\s*//.*", "", text))
+        if in_range(first, schema["validVersions"]) and in_range(last, schema["validVersions"]):
+            return schema
+    sys.exit(f"no release in KAFKA_VERSIONS has the versions {first} to {last} of {name}")
+
+
+def generate(jars: list[zipfile.Path], tier: str) -> str:
     """Return the source of one module."""
-    messages = []
+    messages: list[_Message] = []
     for api, (first, last) in TIERS[tier].items():
         is_data = api.startswith("ConsumerProtocol")
-        for name in [api] if is_data else [f"{api}Request", f"{api}Response"]:
-            text = jar.read(f"common/message/{name}.json").decode()
-            messages.append(_Message(json.loads(re.sub(r"(?m)^\s*//.*", "", text)), first, last))
+        names = [api] if is_data else [f"{api}Request", f"{api}Response"]
+        messages += [_Message(_schema(jars, name, first, last), first, last) for name in names]
     uses = Counter(name for message in messages for name in message.structs)
     body = "\n\n".join(text for message in messages for text in _classes(message, uses))
     used = [name for name in _IMPORTS.split() if re.search(rf"\b{name}\b", body)]
@@ -199,19 +210,23 @@ def generate(jar: zipfile.ZipFile, tier: str) -> str:
     )
 
 
+def _download(version: str, scratch: str) -> zipfile.Path:
+    artifact = f"-Dartifact=org.apache.kafka:kafka-clients:{version}"
+    command = ["mvn", "-B", "-q", "--strict-checksums", "dependency:copy", artifact]
+    command.append(f"-DoutputDirectory={scratch}")
+    if subprocess.run(command, cwd=scratch, check=False).returncode:
+        sys.exit("Maven could not download kafka-clients; its output is above")
+    return zipfile.Path(Path(scratch, f"kafka-clients-{version}.jar"))
+
+
 def main(folder: Path) -> None:
     """Download the schemas and write every module into `folder`."""
     if shutil.which("mvn") is None:
         sys.exit("Maven is needed to download Kafka's schemas; install it (apt-get install maven)")
     with tempfile.TemporaryDirectory() as scratch:
-        artifact = f"-Dartifact=org.apache.kafka:kafka-clients:{KAFKA_VERSION}"
-        command = ["mvn", "-B", "-q", "--strict-checksums", "dependency:copy", artifact]
-        command.append(f"-DoutputDirectory={scratch}")
-        if subprocess.run(command, cwd=scratch, check=False).returncode:
-            sys.exit("Maven could not download kafka-clients; its output is above")
-        with zipfile.ZipFile(Path(scratch, f"kafka-clients-{KAFKA_VERSION}.jar")) as jar:
-            for tier in TIERS:
-                (folder / f"{tier}.py").write_text(generate(jar, tier), encoding="utf-8")
+        jars = [_download(version, scratch) for version in KAFKA_VERSIONS]
+        for tier in TIERS:
+            (folder / f"{tier}.py").write_text(generate(jars, tier), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -5,6 +5,8 @@
 - A fetch session (KIP-227) belongs to its connection and is served by a native session. A partition
   leaves that when a response names it, so the next request adds it again. A client that waits for
   more than one byte gets no session.
+- From version 13 on, a fetch names topics by id (KIP-516). The id goes into the native request, so
+  a fetch never gets the records of a later topic with the same name.
 - `read_committed` gets the committed view, so the list of aborted transactions is always empty.
 - Kafka's format cannot mark offsets as lost to damage, so they are sent as if they were compacted.
 - No response has nothing but empty batches, because KafkaJS would not move past it. A gap at the
@@ -36,6 +38,13 @@ FETCH_CODES: Codes = {
     ErrorCode.STORAGE_FAILED: Code.NOT_LEADER_OR_FOLLOWER,
 }
 
+_BY_ID_CODES: Codes = {
+    **FETCH_CODES,
+    ErrorCode.UNKNOWN_TOPIC: Code.UNKNOWN_TOPIC_ID,
+    ErrorCode.STALE_TOPIC: Code.INCONSISTENT_TOPIC_ID,
+}
+"""The codes of a fetch by id, whose topic can be deleted or recreated after its name was found."""
+
 _NOT_READY_CODES: Codes = {
     **FETCH_CODES,
     ErrorCode.OFFSET_NOT_AVAILABLE: Code.OFFSET_NOT_AVAILABLE,
@@ -49,7 +58,11 @@ _ALIASES = {_EARLIEST_LOCAL: native.EARLIEST}
 READ_UNCOMMITTED = 0
 
 _SESSION = "fetch session"
-_Key = tuple[str, int]
+_FIRST_VERSION_BY_ID = 13
+
+_Topic = str | bytes
+"""A topic as a fetch names it: by its name, or by its id."""
+_Key = tuple[_Topic, int]
 
 
 def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int) -> int:
@@ -67,11 +80,59 @@ def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int
     return Code.FENCED_LEADER_EPOCH if epoch < current else Code.UNKNOWN_LEADER_EPOCH
 
 
+def _is_by_id(call: Call) -> bool:
+    return call.header.version >= _FIRST_VERSION_BY_ID
+
+
+def _topic_of(row: kafka.FetchTopic | kafka.ForgottenTopic, *, by_id: bool) -> _Topic:
+    return row.topic_id if by_id else row.topic
+
+
+def _name_of(call: Call, topic: _Topic) -> str | None:
+    """Return None for an unknown id. No right is needed, because no response has the name."""
+    if isinstance(topic, str):
+        return topic
+    found = call.gateway.topic_by_uuid(topic)
+    return None if found is None else found.name
+
+
+def _targets(
+    call: Call, rows: Sequence[tuple[_Topic, kafka.FetchPartition]]
+) -> list[native.FetchPartition | int]:
+    """Return for each row of a fetch what to read, or else its error code."""
+    names = {topic: _name_of(call, topic) for topic in {topic for topic, _ in rows}}
+    refused = call.refused_topics(Operation.READ, (n for n in names.values() if n is not None))
+    targets: list[native.FetchPartition | int] = []
+    for topic, row in rows:
+        if (name := names[topic]) is None:
+            # Without the registry, this broker cannot know that the topic does not exist.
+            is_sure = call.gateway.context.registry.membership().connected
+            targets.append(Code.UNKNOWN_TOPIC_ID if is_sure else Code.NOT_LEADER_OR_FOLLOWER)
+        elif code := _check(call, refused, name, row.partition, row.current_leader_epoch):
+            targets.append(code)
+        else:
+            topic_uuid = b"" if isinstance(topic, str) else topic
+            targets.append(
+                native.FetchPartition(
+                    name, topic_uuid, row.partition, row.fetch_offset, row.partition_max_bytes
+                )
+            )
+    return targets
+
+
+def _topic_response(topic: _Topic, rows: list[kafka.PartitionData]) -> kafka.FetchableTopicResponse:
+    if isinstance(topic, str):
+        return kafka.FetchableTopicResponse(topic=topic, partitions=rows)
+    return kafka.FetchableTopicResponse(topic_id=topic, partitions=rows)
+
+
 class _Session:
     """The partitions of a client's fetch session."""
 
-    def __init__(self, session_id: int) -> None:
+    def __init__(self, session_id: int, *, by_id: bool) -> None:
         self.id = session_id
+        self.by_id = by_id
+        """Whether the first request named topics by id. All later requests must do the same."""
         self.epoch = 0
         """The epoch that the next request must have."""
         self.rows: dict[_Key, kafka.FetchPartition] = {}
@@ -81,15 +142,18 @@ class _Session:
     def apply(self, request: kafka.FetchRequest) -> list[_Key]:
         """Apply a request's changes, and return the partitions that are new."""
         listed = {
-            (one.topic, row.partition): row for one in request.topics for row in one.partitions
+            (_topic_of(one, by_id=self.by_id), row.partition): row
+            for one in request.topics
+            for row in one.partitions
         }
         new = [key for key in listed if key not in self.rows]
         self.rows.update(listed)
         self.due.update(dict.fromkeys(listed))
         for one in request.forgotten_topics_data:
+            topic = _topic_of(one, by_id=self.by_id)
             for number in one.partitions:
-                self.rows.pop((one.topic, number), None)
-                self.due.pop((one.topic, number), None)
+                self.rows.pop((topic, number), None)
+                self.due.pop((topic, number), None)
         return [key for key in new if key in self.rows]
 
 
@@ -101,10 +165,12 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
             return kafka.FetchResponse(error_code=Code.FETCH_SESSION_ID_NOT_FOUND)
         if session.epoch != request.session_epoch:
             return kafka.FetchResponse(error_code=Code.INVALID_FETCH_SESSION_EPOCH)
+        if session.by_id != _is_by_id(call):
+            return kafka.FetchResponse(error_code=Code.FETCH_SESSION_TOPIC_ID_ERROR)
         response = await _fetch_changes(request, call, session)
         return response or kafka.FetchResponse(error_code=Code.FETCH_SESSION_ID_NOT_FOUND)
     if request.session_epoch == 0 and request.topics and request.min_bytes <= 1:
-        session = _Session(call.gateway.context.rng.randrange(1, 2**31))
+        session = _Session(call.gateway.context.rng.randrange(1, 2**31), by_id=_is_by_id(call))
         if (response := await _fetch_changes(request, call, session)) is not None:
             return response
     return await _fetch_all(request, call)
@@ -116,13 +182,12 @@ async def _fetch_changes(
     """Answer with the new and the changed partitions. Return None if the session has ended."""
     new, targets = session.apply(request), []
     answers: dict[_Key, kafka.PartitionData] = {}
-    refused = call.refused_topics(Operation.READ, (name for name, _ in session.due))
-    for name, number in session.due:
-        row = session.rows[name, number]
-        if code := _check(call, refused, name, number, row.current_leader_epoch):
-            answers[name, number] = _no_records(number, code)
+    due = [(topic, session.rows[topic, number]) for topic, number in session.due]
+    for (topic, number), checked in zip(session.due, _targets(call, due), strict=True):
+        if isinstance(checked, int):
+            answers[topic, number] = _no_records(number, checked)
         else:
-            targets.append(_target(name, row))
+            targets.append(checked)
     body = _native_request(request, targets, 0 if answers else request.max_wait_ms)
     body.session_id, body.session_epoch = session.id, session.epoch
     try:
@@ -134,14 +199,15 @@ async def _fetch_changes(
     named = list(response.partitions)
     found = await _past_gaps(call, request, named, response.results, reply.frames)
     for target, data in zip(named, found, strict=True):
+        key = (target.topic_uuid if session.by_id else target.topic, target.partition)
         # A row that failed its check was not added again, so these may be records of an old offset.
-        if (target.topic, target.partition) in session.rows:  # it may have been forgotten
-            answers.setdefault((target.topic, target.partition), data)
+        if key in session.rows:  # it may have been forgotten
+            answers.setdefault(key, data)
     # A partition that got records goes last, so that a size limit starves none.
     session.due = dict.fromkeys(sorted(answers, key=lambda key: bool(answers[key].records)))
     session.epoch += 1
     known = call.gateway.context.registry.view().topics
-    failed = [name for (name, _), data in answers.items() if data.error_code]
+    failed = [_name_of(call, topic) for (topic, _), data in answers.items() if data.error_code]
     if len(failed) <= MAX_PARTITIONS and all(name in known for name in failed):
         call.client.state[_SESSION] = session  # otherwise made-up rows could pile up
     answers |= {key: _offsets_only(call, *key) for key in new if key not in answers}
@@ -149,15 +215,15 @@ async def _fetch_changes(
         throttle_time_ms=call.throttle_time_ms("out"),
         session_id=session.id,
         responses=[
-            kafka.FetchableTopicResponse(name, [answers[key] for key in keys])
-            for name, keys in groupby(answers, lambda key: key[0])
+            _topic_response(topic, [answers[key] for key in keys])
+            for topic, keys in groupby(answers, lambda key: key[0])
         ],
     )
 
 
-def _offsets_only(call: Call, topic: str, number: int) -> kafka.PartitionData:
+def _offsets_only(call: Call, topic: _Topic, number: int) -> kafka.PartitionData:
     try:
-        partition = call.gateway.core.partitions.find(topic, b"", number)
+        partition = call.gateway.core.partitions.find(_name_of(call, topic) or "", b"", number)
     except BrokerError:
         return _no_records(number, Code.NONE)  # the next response has the error
     ends = partition.high_watermark, partition.stable_end, partition.first_offset
@@ -165,12 +231,13 @@ def _offsets_only(call: Call, topic: str, number: int) -> kafka.PartitionData:
 
 
 async def _fetch_all(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
-    rows = [(topic.topic, row) for topic in request.topics for row in topic.partitions]
-    refused = call.refused_topics(Operation.READ, (topic.topic for topic in request.topics))
-    codes = [
-        _check(call, refused, name, row.partition, row.current_leader_epoch) for name, row in rows
-    ]
-    chosen = [index for index, code in enumerate(codes) if not code]
+    by_id = _is_by_id(call)
+    topics = [(_topic_of(one, by_id=by_id), one.partitions) for one in request.topics]
+    rows = [(topic, row) for topic, partitions in topics for row in partitions]
+    checked = _targets(call, rows)
+    codes = [one if isinstance(one, int) else Code.NONE for one in checked]
+    valid = {index: one for index, one in enumerate(checked) if not isinstance(one, int)}
+    chosen = list(valid)
     if len(chosen) > MAX_PARTITIONS:
         # Successive requests read different parts. The other rows are answered without records.
         start = call.client.state.get("next fetch row", 0) % len(chosen)
@@ -178,7 +245,7 @@ async def _fetch_all(request: kafka.FetchRequest, call: Call) -> kafka.FetchResp
         chosen = (chosen[start:] + chosen[:start])[:MAX_PARTITIONS]
     found: dict[int, kafka.PartitionData] = {}
     if chosen:
-        targets = [_target(*rows[index]) for index in chosen]
+        targets = [valid[index] for index in chosen]
         wait_ms = 0 if any(codes) else request.max_wait_ms
         read = await _read(call, request, targets, wait_ms)
         found = dict(zip(chosen, await _past_gaps(call, request, targets, *read), strict=True))
@@ -189,15 +256,9 @@ async def _fetch_all(request: kafka.FetchRequest, call: Call) -> kafka.FetchResp
     return kafka.FetchResponse(
         throttle_time_ms=call.throttle_time_ms("out"),
         responses=[
-            kafka.FetchableTopicResponse(topic.topic, [next(answers) for _ in topic.partitions])
-            for topic in request.topics
+            _topic_response(topic, [next(answers) for _ in partitions])
+            for topic, partitions in topics
         ],
-    )
-
-
-def _target(topic: str, row: kafka.FetchPartition) -> native.FetchPartition:
-    return native.FetchPartition(
-        topic, b"", row.partition, row.fetch_offset, row.partition_max_bytes
     )
 
 
@@ -259,13 +320,14 @@ def _fetched(
 ) -> kafka.PartitionData:
     partition = target.partition
     if result.error is not None:
-        return _no_records(partition, code_of(result.error, FETCH_CODES))
+        codes = _BY_ID_CODES if target.topic_uuid else FETCH_CODES
+        return _no_records(partition, code_of(result.error, codes))
     end, records = result.high_watermark, frames[result.frame] if result.frame >= 0 else b""
     if records and call.gateway.core.site.is_handing_over(target.topic):
         return _no_records(partition, Code.NOT_LEADER_OR_FOLLOWER)
     ends, may_have_gaps = (end, end), True
     with suppress(BrokerError):  # the partition may have changed its leader since the read
-        found = call.gateway.core.partitions.find(target.topic, b"", partition)
+        found = call.gateway.core.partitions.find(target.topic, target.topic_uuid, partition)
         may_have_gaps = found.log.has_gaps or target.offset < found.log.log_start
         if found.log.markers is not None:
             ends = max(end, found.high_watermark), min(end, found.stable_end)
@@ -289,37 +351,62 @@ async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.L
         for (name, row), code in zip(rows, codes, strict=True)
         if not code
     ]
-    try:
-        uncommitted = request.isolation_level == READ_UNCOMMITTED
-        reply = call.native(
-            native.ListOffsetsRequest(targets, uncommitted), native.ListOffsetsResponse
-        )
-        results = iter((await reply).results)
-    except BrokerError as error:
-        results = iter([native.ListOffsetsResult(-1, -1, error.info())] * len(targets))
+    if call.header.version == 0:
+        results = iter(await _look_up_or_end(call, request, targets))
+    else:
+        results = iter(await _look_up(call, request, targets))
     table = _NOT_READY_CODES if call.header.version >= 5 else FETCH_CODES
     epoch_codes = iter(codes)
 
-    def answer(partition: int, timestamp: int) -> kafka.ListOffsetsPartitionResponse:
+    def answer(row: kafka.ListOffsetsPartition) -> kafka.ListOffsetsPartitionResponse:
         if code := next(epoch_codes):
-            return kafka.ListOffsetsPartitionResponse(partition, code)
+            return kafka.ListOffsetsPartitionResponse(row.partition_index, code)
         found = next(results)
+        offset = found.local_start if row.timestamp == _EARLIEST_LOCAL else found.offset
         return kafka.ListOffsetsPartitionResponse(
-            partition,
-            code_of(found.error, table),
-            found.timestamp_ms,
-            found.local_start if timestamp == _EARLIEST_LOCAL else found.offset,
-            found.leader_epoch,
+            partition_index=row.partition_index,
+            error_code=code_of(found.error, table),
+            # In version 0, Kafka adds the starts of earlier segments if the client allows more.
+            old_style_offsets=[offset] if offset >= 0 and row.max_num_offsets > 0 else [],
+            timestamp=found.timestamp_ms,
+            offset=offset,
+            leader_epoch=found.leader_epoch,
         )
 
     return kafka.ListOffsetsResponse(
         topics=[
-            kafka.ListOffsetsTopicResponse(
-                topic.name, [answer(row.partition_index, row.timestamp) for row in topic.partitions]
-            )
+            kafka.ListOffsetsTopicResponse(topic.name, list(map(answer, topic.partitions)))
             for topic in request.topics
         ]
     )
+
+
+async def _look_up(
+    call: Call, request: kafka.ListOffsetsRequest, targets: list[native.ListOffsetsPartition]
+) -> list[native.ListOffsetsResult]:
+    body = native.ListOffsetsRequest(targets, request.isolation_level == READ_UNCOMMITTED)
+    try:
+        return (await call.native(body, native.ListOffsetsResponse)).results
+    except BrokerError as error:
+        return [native.ListOffsetsResult(-1, -1, error.info())] * len(targets)
+
+
+async def _look_up_or_end(
+    call: Call, request: kafka.ListOffsetsRequest, targets: list[native.ListOffsetsPartition]
+) -> list[native.ListOffsetsResult]:
+    """Answer a time after the last record with the end of the log, as version 0 requires.
+
+    The ends are read first. An end that was read later could lie beyond a new record of that time.
+    """
+    latest = [replace(target, timestamp_ms=native.LATEST) for target in targets]
+    ends = await _look_up(call, request, latest)
+    if latest == targets:
+        return ends
+    results = await _look_up(call, request, targets)
+    return [
+        end if found.error is None and found.offset < 0 else found
+        for found, end in zip(results, ends, strict=True)
+    ]
 
 
 async def offset_for_leader_epoch(

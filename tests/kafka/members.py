@@ -75,7 +75,7 @@ def await_coordinator(wire, group="g"):
 
 def commit(wire, offset, *, member="", epoch=-1, partition=0, metadata=None, group="g"):
     """Commit one offset in topic `t`, and return the error code."""
-    row = groups.OffsetCommitRequestPartition(partition, offset, -1, metadata)
+    row = groups.OffsetCommitRequestPartition(partition, offset, committed_metadata=metadata)
     topics = [groups.OffsetCommitRequestTopic("t", [row])]
     request = groups.OffsetCommitRequest(group, epoch, member, topics=topics)
     return wire.ask(request, groups.OffsetCommitResponse).topics[0].partitions[0].error_code

@@ -16,7 +16,7 @@ from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
 from tests.kafka.members import find_coordinator
 from tests.kafka.secured import SecuredKafkaBroker, choose
-from tests.kafka.wire import batch, fetch_request, frame, produce_request
+from tests.kafka.wire import FETCH_BY_ID, batch, fetch_request, frame, produce_request
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 REFUSALS = {
@@ -409,6 +409,24 @@ def test_a_consumer_is_told_that_it_needs_to_read_its_group(broker, name):
         (row,) = ask(wire, groups.FindCoordinatorRequest(coordinator_keys=[name])).coordinators
     assert "a consumer needs read" in row.error_message
     assert row.error_message.endswith(f"acl allow {name} --group {name} --operations describe")
+
+
+@pytest.mark.parametrize("session_epoch", [-1, 0], ids=["no session", "session"])
+def test_a_fetch_by_id_needs_the_right_to_read(broker, operator, name, session_epoch):
+    with broker.wire_as(name) as wire, broker.wire_as("owner") as owner:
+        assert owner.produce(batch(), topic=name).error_code == 0
+        request = fetch_request(topic_id=owner.topic_id(name))
+        request = msgspec.structs.replace(request, session_epoch=session_epoch)
+
+        def fetch():
+            (row,) = wire.ask(request, core.FetchResponse, FETCH_BY_ID).responses[0].partitions
+            return row.error_code, bool(row.records)
+
+        assert fetch() == (Code.TOPIC_AUTHORIZATION_FAILED, False)
+        rules = operator.allow(name, "read", topic=name)
+        assert fetch() == (Code.NONE, True)
+        operator.remove_acls(rules)
+        assert fetch() == (Code.TOPIC_AUTHORIZATION_FAILED, False)
 
 
 def test_a_waiting_fetch_gets_no_records_after_its_right_is_removed(broker, operator, name):

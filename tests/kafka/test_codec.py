@@ -23,6 +23,8 @@ KINDS = [
     for kind in vars(module).values()
     if isinstance(kind, type) and issubclass(kind, Message) and kind is not Message
 ]
+FIRST_IN_KAFKA_4 = {0: 3, 2: 1, 8: 2, 19: 2, 20: 1, 23: 2, 29: 1, 30: 1, 31: 1, 32: 1, 34: 1, 35: 1}
+"""The oldest version that Kafka 4 has kept, by API key."""
 
 
 def versions_of(kind):
@@ -74,8 +76,8 @@ def test_every_version_agrees_with_kio(kind):
     words = "".join(f"_{c.lower()}" if c.isupper() else c for c in kind.__name__)[1:]
     name, _, side = words.rpartition("_") if kind.api.key >= 0 else (words, "", "data")
     for version in versions_of(kind):
-        if kind.api.key == 0 and version < 3:
-            continue  # Kafka 4 dropped these versions, and so did kio
+        if version < FIRST_IN_KAFKA_4.get(kind.api.key, 0):
+            continue  # kio dropped them too, so test_old_versions.py spells out their bytes
         schema = load_entity_schema(name, version, EntityType[side])
         for seed in range(4):
             message = example(kind, version, random.Random(seed))
@@ -127,7 +129,7 @@ def test_unknown_tagged_fields_are_skipped():
 
 def test_records_are_not_copied():
     records = bytes(100_000)
-    topic = core.FetchableTopicResponse("t", [core.PartitionData(records=records)])
+    topic = core.FetchableTopicResponse("t", partitions=[core.PartitionData(records=records)])
     response = core.FetchResponse(responses=[topic])
     assert any(buffer is records for buffer in codec.encode_response(response, 12, 1))
     data = codec.encode(response, 12)

@@ -4,23 +4,25 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import core
-from tests.kafka.wire import KafkaBroker, batch
+from tests.kafka.wire import FETCH_BY_ID, FETCH_BY_NAME, KafkaBroker, batch
 
 
 class Reader:
-    def __init__(self, wire):
+    def __init__(self, wire, version=FETCH_BY_NAME):
         self.wire, self.id, self.epoch = wire, 0, 0
+        self.version = version
 
     def ask(self, offsets, forget=(), topic="wide", epoch=-1, **fields):
         rows = [
             core.FetchPartition(n, epoch, at, partition_max_bytes=9999) for n, at in offsets.items()
         ]
+        topic_id = self.wire.topic_id(topic)
         request = core.FetchRequest(
             **{"min_bytes": 1, "session_id": self.id, "session_epoch": self.epoch} | fields,
-            topics=[core.FetchTopic(topic, rows)] if rows else [],
-            forgotten_topics_data=[core.ForgottenTopic(topic, list(forget))],
+            topics=[core.FetchTopic(topic, topic_id, rows)] if rows else [],
+            forgotten_topics_data=[core.ForgottenTopic(topic, topic_id, list(forget))],
         )
-        response = self.wire.ask(request, core.FetchResponse)
+        response = self.wire.ask(request, core.FetchResponse, self.version)
         self.id, self.epoch = response.session_id, self.epoch + 1
         return response
 
@@ -35,11 +37,11 @@ class Reader:
         assert self.wire.produce(batch(), topic="wide", partition=partition).error_code == 0
 
 
-@pytest.fixture
-def reader(broker):
+@pytest.fixture(params=[FETCH_BY_NAME, FETCH_BY_ID], ids=["by name", "by id"])
+def reader(broker, request):
     broker.create_topic("wide", 3)
     with broker.wire() as wire:
-        yield Reader(wire)
+        yield Reader(wire, request.param)
 
 
 def test_only_new_and_changed_partitions_are_named(reader):
@@ -86,8 +88,15 @@ def test_a_wrong_id_or_epoch_is_refused(reader, wrong, code):
 
 def test_an_unknown_topic_is_reported_and_ends_the_session(reader):
     (topic,) = reader.ask({0: 0}, topic="missing").responses
-    assert topic.partitions[0].error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
+    codes = {FETCH_BY_NAME: Code.UNKNOWN_TOPIC_OR_PARTITION, FETCH_BY_ID: Code.UNKNOWN_TOPIC_ID}
+    assert topic.partitions[0].error_code == codes[reader.version]
     assert reader.ask({}).error_code == Code.FETCH_SESSION_ID_NOT_FOUND
+
+
+def test_a_session_cannot_switch_between_names_and_ids(reader):
+    reader.fetch({0: 0})
+    reader.version = FETCH_BY_NAME if reader.version == FETCH_BY_ID else FETCH_BY_ID
+    assert reader.ask({}).error_code == Code.FETCH_SESSION_TOPIC_ID_ERROR
 
 
 def test_a_client_that_gets_no_session_is_still_served(tmp_path):

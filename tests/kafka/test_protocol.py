@@ -159,7 +159,7 @@ def test_leader_epochs_across_a_restart(tmp_path):
 
 def test_a_fetch_of_very_many_partitions_reads_them_in_turns(broker):
     rows = [core.FetchPartition(0, partition_max_bytes=100)] * 5000
-    request = core.FetchRequest(topics=[core.FetchTopic("t", rows)])
+    request = core.FetchRequest(topics=[core.FetchTopic("t", partitions=rows)])
     with broker.wire() as wire:
         answers = [wire.ask(request, core.FetchResponse).responses[0].partitions for _ in range(2)]
     assert all(0 in {a.high_watermark, b.high_watermark} for a, b in zip(*answers, strict=True))
@@ -173,7 +173,8 @@ def test_bad_requests_close_only_their_connection(broker, caplog):
         struct.pack(">ihhih", 10, 999, 0, 1, -1),
         struct.pack(">ihhih", 10, 3, 0, 1, 500),
         struct.pack(">ihhihi", 14, 3, 1, 1, -1, 2**31 - 1),
-        frame(fetch_request(), 13),
+        frame(fetch_request(), 3),
+        frame(fetch_request(), 14),
         frame(produce_request(batch(), topic="unknown", acks=0), 9),
     ]
     with broker.wire() as good:

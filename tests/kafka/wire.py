@@ -12,11 +12,15 @@ import msgspec
 from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.broker.kafka import codec
 from ringlog.broker.kafka.messages import core
+from ringlog.broker.kafka.schema import NO_UUID
 from ringlog.client import Admin
 from ringlog.storage.records.batch import HEADER_SIZE, pack_header, read_header
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
+
+FETCH_BY_NAME = 12
+FETCH_BY_ID = 13
 
 
 class KafkaBroker(InProcessBroker):
@@ -74,8 +78,13 @@ class Wire:
         return number, codec.decode(kind, version, self._stream.read(size - 4)[has_tags:])
 
     def ask(self, request, kind, version=None):
-        """Send a request, by default in its newest version, and return the response."""
-        version = request.api.max_version if version is None else version
+        """Send a request, by default in its newest version, and return the response.
+
+        The default for a fetch is the newest version that names topics by name.
+        """
+        if version is None:
+            is_fetch = isinstance(request, core.FetchRequest)
+            version = FETCH_BY_NAME if is_fetch else request.api.max_version
         sent = self.send(request, version)
         number, response = self.receive(kind, version)
         assert number == sent
@@ -89,6 +98,18 @@ class Wire:
     def fetch(self, **options):
         """Fetch from one partition and return its result."""
         return self.ask(fetch_request(**options), core.FetchResponse).responses[0].partitions[0]
+
+    def exchange(self, key, version, body):
+        """Send the bytes of a request without tagged fields, and return those of its response."""
+        data = struct.pack(">hhih", key, version, 0, -1) + body
+        self.socket.sendall(struct.pack(">i", len(data)) + data)
+        size, _ = struct.unpack(">ii", self._stream.read(8))
+        return self._stream.read(size - 4)
+
+    def topic_id(self, name):
+        """Return a topic's id, which is zero if the topic does not exist."""
+        request = core.MetadataRequest([core.MetadataRequestTopic(name=name)], False)
+        return self.ask(request, core.MetadataResponse).topics[0].topic_id
 
     def is_closed_by_broker(self):
         """Wait for the next byte, and return True if the connection ends instead."""
@@ -110,6 +131,6 @@ def produce_request(data, *, topic="t", partition=0, acks=-1):
     return core.ProduceRequest(None, acks, 10_000, rows)
 
 
-def fetch_request(*, topic="t", offset=0, wait_ms=0, epoch=-1):
+def fetch_request(*, topic="t", topic_id=NO_UUID, offset=0, wait_ms=0, epoch=-1):
     row = core.FetchPartition(0, epoch, offset, partition_max_bytes=1 << 24)
-    return core.FetchRequest(-1, wait_ms, 1, topics=[core.FetchTopic(topic, [row])])
+    return core.FetchRequest(-1, wait_ms, 1, topics=[core.FetchTopic(topic, topic_id, [row])])

@@ -1,4 +1,4 @@
-"""Kafka's Java tools, franz-go, KafkaJS and FastStream work with ringlog's Kafka listener."""
+"""Kafka's Java tools, franz-go, Sarama, KafkaJS and FastStream work with the Kafka listener."""
 
 import json
 import shutil
@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 
 PROGRAMS = Path(__file__).parent / "kafka_programs"
 FRANZ_GO, KAFKAJS, FASTSTREAM = "v1.22.4", "2.2.4", "0.7.8"
+OLD_SARAMA = "v1.38.1"
 COUNT = 200
 NUMBERS = [str(number) for number in range(COUNT)]
 
@@ -190,6 +191,20 @@ def franz_go(_monkeypatch, program="franz"):
     return [folder / program]
 
 
+def old_sarama(_monkeypatch):
+    """This release sends old versions of requests without asking the broker for its own."""
+
+    def download(folder):
+        folder.mkdir()
+        peer_servers.run("go", "mod", "init", "program", cwd=folder)
+        peer_servers.run("go", "get", f"github.com/Shopify/sarama@{OLD_SARAMA}", cwd=folder)
+
+    folder = peer_servers.cached(f"sarama-{OLD_SARAMA}", download)
+    shutil.copy(PROGRAMS / "sarama.go", folder)
+    peer_servers.run("go", "build", "-o", "program", cwd=folder)
+    return [folder / "program"]
+
+
 def kafkajs(monkeypatch):
     def download(folder):
         folder.mkdir()
@@ -215,6 +230,14 @@ def test_client_produces_and_consumes_in_a_group(broker, prepare, monkeypatch):
     assert sorted((record.value.decode() for record in records), key=int) == NUMBERS
     assert all(one.key == one.value == dict(one.headers)["number"] for one in records)
     assert_group_is_done(broker, topic, group)
+
+
+def test_old_sarama_resumes_after_a_restart(broker, monkeypatch):
+    command = [*old_sarama(monkeypatch), broker.kafka_address, "resumed", "resumed"]
+    broker.produce("resumed", *NUMBERS)
+    assert output_of(*command, 150).split() == NUMBERS[:150]
+    assert output_of(*command, 50).split() == NUMBERS[150:]
+    assert_group_is_done(broker, "resumed", "resumed")
 
 
 @pytest.mark.parametrize("prepare", [franz_go, kafkajs])

@@ -4,15 +4,16 @@
 # fmt: off
 
 from collections.abc import Sequence
+from typing import Annotated
 
 from ringlog.broker.kafka.schema import Api, Bool, Float64, Int8, Int16, Int32, Message, Row
 
 
 class DescribeAclsRequest(Message, frozen=True):
-    api = Api(29, 1, 3, 2)
+    api = Api(29, 0, 3, 2)
     resource_type_filter: Int8 = 0
     resource_name_filter: str | None = None
-    pattern_type_filter: Int8 = 3
+    pattern_type_filter: Annotated[Int8, "1+"] = 3
     principal_filter: str | None = None
     host_filter: str | None = None
     operation: Int8 = 0
@@ -29,12 +30,12 @@ class AclDescription(Row, frozen=True):
 class DescribeAclsResource(Row, frozen=True):
     resource_type: Int8 = 0
     resource_name: str = ""
-    pattern_type: Int8 = 3
+    pattern_type: Annotated[Int8, "1+"] = 3
     acls: Sequence[AclDescription] = ()
 
 
 class DescribeAclsResponse(Message, frozen=True):
-    api = Api(29, 1, 3, 2)
+    api = Api(29, 0, 3, 2)
     throttle_time_ms: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
@@ -44,7 +45,7 @@ class DescribeAclsResponse(Message, frozen=True):
 class AclCreation(Row, frozen=True):
     resource_type: Int8 = 0
     resource_name: str = ""
-    resource_pattern_type: Int8 = 3
+    resource_pattern_type: Annotated[Int8, "1+"] = 3
     principal: str = ""
     host: str = ""
     operation: Int8 = 0
@@ -52,7 +53,7 @@ class AclCreation(Row, frozen=True):
 
 
 class CreateAclsRequest(Message, frozen=True):
-    api = Api(30, 1, 3, 2)
+    api = Api(30, 0, 3, 2)
     creations: Sequence[AclCreation] = ()
 
 
@@ -62,7 +63,7 @@ class AclCreationResult(Row, frozen=True):
 
 
 class CreateAclsResponse(Message, frozen=True):
-    api = Api(30, 1, 3, 2)
+    api = Api(30, 0, 3, 2)
     throttle_time_ms: Int32 = 0
     results: Sequence[AclCreationResult] = ()
 
@@ -70,7 +71,7 @@ class CreateAclsResponse(Message, frozen=True):
 class DeleteAclsFilter(Row, frozen=True):
     resource_type_filter: Int8 = 0
     resource_name_filter: str | None = None
-    pattern_type_filter: Int8 = 3
+    pattern_type_filter: Annotated[Int8, "1+"] = 3
     principal_filter: str | None = None
     host_filter: str | None = None
     operation: Int8 = 0
@@ -78,7 +79,7 @@ class DeleteAclsFilter(Row, frozen=True):
 
 
 class DeleteAclsRequest(Message, frozen=True):
-    api = Api(31, 1, 3, 2)
+    api = Api(31, 0, 3, 2)
     filters: Sequence[DeleteAclsFilter] = ()
 
 
@@ -87,7 +88,7 @@ class DeleteAclsMatchingAcl(Row, frozen=True):
     error_message: str | None = None
     resource_type: Int8 = 0
     resource_name: str = ""
-    pattern_type: Int8 = 3
+    pattern_type: Annotated[Int8, "1+"] = 3
     principal: str = ""
     host: str = ""
     operation: Int8 = 0
@@ -101,7 +102,7 @@ class DeleteAclsFilterResult(Row, frozen=True):
 
 
 class DeleteAclsResponse(Message, frozen=True):
-    api = Api(31, 1, 3, 2)
+    api = Api(31, 0, 3, 2)
     throttle_time_ms: Int32 = 0
     filter_results: Sequence[DeleteAclsFilterResult] = ()
 

@@ -28,10 +28,10 @@ class CreatableTopic(Row, frozen=True):
 
 
 class CreateTopicsRequest(Message, frozen=True):
-    api = Api(19, 2, 7, 5)
+    api = Api(19, 0, 7, 5)
     topics: Sequence[CreatableTopic] = ()
     timeout_ms: Int32 = 60000
-    validate_only: Bool = False
+    validate_only: Annotated[Bool, "1+"] = False
 
 
 class CreatableTopicConfigs(Row, frozen=True):
@@ -46,15 +46,15 @@ class CreatableTopicResult(Row, frozen=True):
     name: str = ""
     topic_id: Annotated[Uuid, "7+"] = NO_UUID
     error_code: Int16 = 0
-    error_message: str | None = None
+    error_message: Annotated[str | None, "1+"] = None
     num_partitions: Annotated[Int32, "5+"] = -1
     replication_factor: Annotated[Int16, "5+"] = -1
     configs: Annotated[Sequence[CreatableTopicConfigs] | None, "5+"] = None
 
 
 class CreateTopicsResponse(Message, frozen=True):
-    api = Api(19, 2, 7, 5)
-    throttle_time_ms: Int32 = 0
+    api = Api(19, 0, 7, 5)
+    throttle_time_ms: Annotated[Int32, "2+"] = 0
     topics: Sequence[CreatableTopicResult] = ()
 
 
@@ -64,7 +64,7 @@ class DeleteTopicState(Row, frozen=True):
 
 
 class DeleteTopicsRequest(Message, frozen=True):
-    api = Api(20, 1, 6, 4)
+    api = Api(20, 0, 6, 4)
     topics: Annotated[Sequence[DeleteTopicState], "6+"] = ()
     topic_names: Annotated[Sequence[str], "0-5"] = ()
     timeout_ms: Int32 = 0
@@ -78,8 +78,8 @@ class DeletableTopicResult(Row, frozen=True):
 
 
 class DeleteTopicsResponse(Message, frozen=True):
-    api = Api(20, 1, 6, 4)
-    throttle_time_ms: Int32 = 0
+    api = Api(20, 0, 6, 4)
+    throttle_time_ms: Annotated[Int32, "1+"] = 0
     responses: Sequence[DeletableTopicResult] = ()
 
 
@@ -123,25 +123,26 @@ class DescribeConfigsResource(Row, frozen=True):
 
 
 class DescribeConfigsRequest(Message, frozen=True):
-    api = Api(32, 1, 4, 4)
+    api = Api(32, 0, 4, 4)
     resources: Sequence[DescribeConfigsResource] = ()
-    include_synonyms: Bool = False
+    include_synonyms: Annotated[Bool, "1+"] = False
     include_documentation: Annotated[Bool, "3+"] = False
 
 
 class DescribeConfigsSynonym(Row, frozen=True):
-    name: str = ""
-    value: str | None = None
-    source: Int8 = 0
+    name: Annotated[str, "1+"] = ""
+    value: Annotated[str | None, "1+"] = None
+    source: Annotated[Int8, "1+"] = 0
 
 
 class DescribeConfigsResourceResult(Row, frozen=True):
     name: str = ""
     value: str | None = None
     read_only: Bool = False
-    config_source: Int8 = -1
+    is_default: Annotated[Bool, "0"] = False
+    config_source: Annotated[Int8, "1+"] = -1
     is_sensitive: Bool = False
-    synonyms: Sequence[DescribeConfigsSynonym] = ()
+    synonyms: Annotated[Sequence[DescribeConfigsSynonym], "1+"] = ()
     config_type: Annotated[Int8, "3+"] = 0
     documentation: Annotated[str | None, "3+"] = None
 
@@ -155,7 +156,7 @@ class DescribeConfigsResult(Row, frozen=True):
 
 
 class DescribeConfigsResponse(Message, frozen=True):
-    api = Api(32, 1, 4, 4)
+    api = Api(32, 0, 4, 4)
     throttle_time_ms: Int32 = 0
     results: Sequence[DescribeConfigsResult] = ()
 

@@ -63,17 +63,19 @@ class FetchPartition(Row, frozen=True):
 
 
 class FetchTopic(Row, frozen=True):
-    topic: str = ""
+    topic: Annotated[str, "0-12"] = ""
+    topic_id: Annotated[Uuid, "13+"] = NO_UUID
     partitions: Sequence[FetchPartition] = ()
 
 
 class ForgottenTopic(Row, frozen=True):
     topic: Annotated[str, "7-12"] = ""
+    topic_id: Annotated[Uuid, "13+"] = NO_UUID
     partitions: Annotated[Sequence[Int32], "7+"] = ()
 
 
 class FetchRequest(Message, frozen=True):
-    api = Api(1, 4, 12, 12)
+    api = Api(1, 4, 13, 12)
     replica_id: Int32 = -1
     max_wait_ms: Int32 = 0
     min_bytes: Int32 = 0
@@ -103,12 +105,13 @@ class PartitionData(Row, frozen=True):
 
 
 class FetchableTopicResponse(Row, frozen=True):
-    topic: str = ""
+    topic: Annotated[str, "0-12"] = ""
+    topic_id: Annotated[Uuid, "13+"] = NO_UUID
     partitions: Sequence[PartitionData] = ()
 
 
 class FetchResponse(Message, frozen=True):
-    api = Api(1, 4, 12, 12)
+    api = Api(1, 4, 13, 12)
     throttle_time_ms: Int32 = 0
     error_code: Annotated[Int16, "7+"] = 0
     session_id: Annotated[Int32, "7+"] = 0
@@ -119,6 +122,7 @@ class ListOffsetsPartition(Row, frozen=True):
     partition_index: Int32 = 0
     current_leader_epoch: Annotated[Int32, "4+"] = -1
     timestamp: Int64 = 0
+    max_num_offsets: Annotated[Int32, "0"] = 1
 
 
 class ListOffsetsTopic(Row, frozen=True):
@@ -127,7 +131,7 @@ class ListOffsetsTopic(Row, frozen=True):
 
 
 class ListOffsetsRequest(Message, frozen=True):
-    api = Api(2, 1, 8, 6)
+    api = Api(2, 0, 8, 6)
     replica_id: Int32 = 0
     isolation_level: Annotated[Int8, "2+"] = 0
     topics: Sequence[ListOffsetsTopic] = ()
@@ -136,8 +140,9 @@ class ListOffsetsRequest(Message, frozen=True):
 class ListOffsetsPartitionResponse(Row, frozen=True):
     partition_index: Int32 = 0
     error_code: Int16 = 0
-    timestamp: Int64 = -1
-    offset: Int64 = -1
+    old_style_offsets: Annotated[Sequence[Int64], "0"] = ()
+    timestamp: Annotated[Int64, "1+"] = -1
+    offset: Annotated[Int64, "1+"] = -1
     leader_epoch: Annotated[Int32, "4+"] = -1
 
 
@@ -147,7 +152,7 @@ class ListOffsetsTopicResponse(Row, frozen=True):
 
 
 class ListOffsetsResponse(Message, frozen=True):
-    api = Api(2, 1, 8, 6)
+    api = Api(2, 0, 8, 6)
     throttle_time_ms: Annotated[Int32, "2+"] = 0
     topics: Sequence[ListOffsetsTopicResponse] = ()
 
@@ -238,7 +243,7 @@ class InitProducerIdResponse(Message, frozen=True):
 
 class OffsetForLeaderPartition(Row, frozen=True):
     partition: Int32 = 0
-    current_leader_epoch: Int32 = -1
+    current_leader_epoch: Annotated[Int32, "2+"] = -1
     leader_epoch: Int32 = 0
 
 
@@ -248,7 +253,7 @@ class OffsetForLeaderTopic(Row, frozen=True):
 
 
 class OffsetForLeaderEpochRequest(Message, frozen=True):
-    api = Api(23, 2, 4, 4)
+    api = Api(23, 0, 4, 4)
     replica_id: Annotated[Int32, "3+"] = -2
     topics: Sequence[OffsetForLeaderTopic] = ()
 
@@ -256,7 +261,7 @@ class OffsetForLeaderEpochRequest(Message, frozen=True):
 class EpochEndOffset(Row, frozen=True):
     error_code: Int16 = 0
     partition: Int32 = 0
-    leader_epoch: Int32 = -1
+    leader_epoch: Annotated[Int32, "1+"] = -1
     end_offset: Int64 = -1
 
 
@@ -266,8 +271,8 @@ class OffsetForLeaderTopicResult(Row, frozen=True):
 
 
 class OffsetForLeaderEpochResponse(Message, frozen=True):
-    api = Api(23, 2, 4, 4)
-    throttle_time_ms: Int32 = 0
+    api = Api(23, 0, 4, 4)
+    throttle_time_ms: Annotated[Int32, "2+"] = 0
     topics: Sequence[OffsetForLeaderTopicResult] = ()
 
 

@@ -20,7 +20,7 @@ class AlterReplicaLogDir(Row, frozen=True):
 
 
 class AlterReplicaLogDirsRequest(Message, frozen=True):
-    api = Api(34, 1, 2, 2)
+    api = Api(34, 0, 2, 2)
     dirs: Sequence[AlterReplicaLogDir] = ()
 
 
@@ -35,7 +35,7 @@ class AlterReplicaLogDirTopicResult(Row, frozen=True):
 
 
 class AlterReplicaLogDirsResponse(Message, frozen=True):
-    api = Api(34, 1, 2, 2)
+    api = Api(34, 0, 2, 2)
     throttle_time_ms: Int32 = 0
     results: Sequence[AlterReplicaLogDirTopicResult] = ()
 
@@ -46,7 +46,7 @@ class DescribableLogDirTopic(Row, frozen=True):
 
 
 class DescribeLogDirsRequest(Message, frozen=True):
-    api = Api(35, 1, 4, 2)
+    api = Api(35, 0, 4, 2)
     topics: Sequence[DescribableLogDirTopic] | None = None
 
 
@@ -71,7 +71,7 @@ class DescribeLogDirsResult(Row, frozen=True):
 
 
 class DescribeLogDirsResponse(Message, frozen=True):
-    api = Api(35, 1, 4, 2)
+    api = Api(35, 0, 4, 2)
     throttle_time_ms: Int32 = 0
     error_code: Annotated[Int16, "3+"] = 0
     results: Sequence[DescribeLogDirsResult] = ()
