@@ -23,6 +23,7 @@ from ringlog.client.tables.column_types import JSON_TEXT, as_list, check_extensi
 from ringlog.client.tables.pandas_index import PandasIndex
 from ringlog.client.tables.pandas_objects import fits_arrow, to_arrow
 from ringlog.client.tables.slices import slices
+from ringlog.client.tables.text import key_of
 from ringlog.client.values.json_writer import JsonWriter
 
 log = logging.getLogger("ringlog.client")
@@ -56,7 +57,7 @@ class Slice(NamedTuple):
         return [
             bytes(cell)
             if isinstance(cell, bytes | bytearray | memoryview)
-            else arrow_rows.key_of(json.loads(text))
+            else key_of(json.loads(text))
             for cell, text in zip(self.objects[name], as_list(self.batch[name]), strict=True)
         ]
 

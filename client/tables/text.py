@@ -78,6 +78,16 @@ def _encode_by_parts(value: object) -> bytes:
     return b"".join(parts)
 
 
+def key_of(value: object) -> bytes | None:
+    """Return the key for one cell, which holds bytes or one of JSON's types."""
+    if value is None or isinstance(value, bytes):
+        return value
+    if isinstance(value, float) and value.is_integer():
+        # One missing id makes pandas store all as floats, which must not change their partitions.
+        value = int(value)
+    return value.encode() if isinstance(value, str) else msgspec.json.encode(value)
+
+
 def leading_metadata(names: list[str]) -> list[str]:
     """Return the first names of an exported row if they are those of its metadata."""
     plain = [name.lstrip("_") for name in names[: len(METADATA_COLUMNS)]]

@@ -15,7 +15,7 @@ BAD_ROWS_HINT = "--bad-rows FILE sets bad rows aside and continues"
 
 
 class InputRow(NamedTuple):
-    """A row as it was read, with the number of its line, or its own number in Parquet."""
+    """A row as it was read, with the number of its line, or its own number in Parquet or Avro."""
 
     path: str
     number: int

@@ -16,7 +16,7 @@ class Block(NamedTuple):
     """Rows as they were read. There is at least one."""
 
     numbers: Sequence[int]
-    """The line at which each row starts, or its own number in Parquet or a JSON array."""
+    """The line at which each row starts, or its own number in Parquet, Avro or a JSON array."""
     rows: Sequence[bytes]
     details: Sequence[Any] = ()
     """What else the format knows of each row, such as its cells."""

@@ -75,13 +75,15 @@ def files_in(
     types: Mapping[str, str],
     warn: Callable[[str], object],
     earlier: Mapping[str, str],
+    *,
+    reads_avro: bool,
 ) -> list[InputFile]:
     """Return a folder's data files in order. Raises InvalidArgument or OSError.
 
     A field has the type that the user gave in `types`, or else that of a job's `earlier` runs.
     """
     paths = list(_walk(folder, ()))
-    _check_kinds(paths)
+    _check_kinds(paths, _TABLE_SUFFIXES | {".avro"} if reads_avro else _TABLE_SUFFIXES)
     texts = [texts_of(path.relative_to(folder)) for path in paths]
     fields = {
         name: _typed_values(
@@ -127,11 +129,11 @@ def natural_order(name: str) -> tuple[list[str | int], str]:
     return [int(piece) if at % 2 else piece for at, piece in enumerate(pieces)], name
 
 
-def _check_kinds(paths: list[Path]) -> None:
+def _check_kinds(paths: list[Path], table_suffixes: set[str]) -> None:
     """Refuse a README or a partial download among tables, whose lines would become records."""
-    others = [path for path in paths if data_suffix(path.name) not in _TABLE_SUFFIXES]
+    others = [path for path in paths if data_suffix(path.name) not in table_suffixes]
     # A rotated table may stand among tables, but also among logs.
-    if any(Path(uncompressed(path.name)).suffix.lower() in _TABLE_SUFFIXES for path in paths):
+    if any(Path(uncompressed(path.name)).suffix.lower() in table_suffixes for path in paths):
         for path in others:
             if path.stat().st_size:
                 raise InvalidArgument(

@@ -48,10 +48,13 @@ class InputFiles:
     def find_files(self, earlier_types: Mapping[str, str]) -> list[InputFile]:
         """Return the files that the arguments stand for now."""
         types = self._options.column_types
+        reads_avro = not self._options.keeps_bytes
         files = []
         for one in self.arguments:
             if one in self.folders:
-                files += files_in(Path(one), types, self._warn_of_folder, earlier_types)
+                files += files_in(
+                    Path(one), types, self._warn_of_folder, earlier_types, reads_avro=reads_avro
+                )
             else:
                 files.append(named_file(one))
         return files

@@ -18,6 +18,7 @@ else:
 CODECS = {f"compressed with {name}": name for name in ("gzip", "bzip2", "xz", "zstd")}
 """The kinds that `decompressed` reads, and the name that it takes for each."""
 PARQUET = "a Parquet file"
+AVRO = "an Avro container file"
 
 _HEAD_BYTES = 512
 _GZIP_WBITS = 31
@@ -38,7 +39,7 @@ _TABLES_AND_ARCHIVES = {
     rb".{256}\x00ustar": "a tar archive",
     rb"\xd0\xcf\x11\xe0": "an Office document",
     rb"ARROW1\x00\x00|\xff{4}...\x00.\x00{3}": "an Arrow or Feather file",
-    rb"Obj\x01": "an Avro container file",
+    rb"Obj\x01": AVRO,
     rb"ORC[^ -~].{0,16}[\x02-\x08]": "an ORC file",
     rb"SQLite format 3\x00": "an SQLite database",
     rb".{8}DUCK.\x00{3}": "a DuckDB database",
@@ -57,7 +58,7 @@ _KINDS = _TABLES_AND_ARCHIVES | OPAQUE_KINDS
 
 
 class DamagedArchive(InvalidArgument):
-    """A compressed input is cut off, or fails its check."""
+    """A compressed input or an Avro file is cut off, or fails its check."""
 
 
 def kind_of(chunks: Iterator[bytes], delimiter: bytes) -> tuple[str | None, Iterator[bytes]]:

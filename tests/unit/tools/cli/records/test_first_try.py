@@ -32,6 +32,18 @@ def records(shell):
         (json.dumps([{"a": 1}], indent=2), "input", "--format json-array"),
         ('[{"a": 1}, {"a": 2}]', "input", "--format json-array"),
         (json.dumps({"a": 1}, indent=2), "input", "jq -c"),
+        (
+            '{"type":"FeatureCollection","features":[\n{"id":1},\n{"id":2}\n]}',
+            "input",
+            ".features[]",
+        ),
+        ('\n {"a": NaN,\n"b": 1}', "input.jsonl", "jq -c . FILE"),
+        pytest.param('{"a": "' + "x" * 70_000 + '",\n"b": 1}', "input", "jq -c", id="long start"),
+        ('["a",\n"b"]', "input", "--format json-array"),
+        ('[{"a": 1},\n{"a": 2}]', "input.jsonl", "--format json-array"),
+        pytest.param(('{"a": "' + "x" * 70_000 + '"}\n') * 2, "input", None, id="long lines"),
+        ('{"a": 1} started\n{level} ended\n', "input", None),
+        ("[t]\n[12]\n", "input", None),
         ("date,wind\n2024/03/04,4.7\n", "input", "--format csv"),
         ("name\nanna\n", "names.CSV", "--format csv"),
         ('[{"a": 1}]\n[{"a": 2}]\n', "input", None),
@@ -43,6 +55,18 @@ def test_lines_are_sent_as_they_are_with_the_right_advice(shell, content, name, 
     text = shell.produce(content.encode(), name=name)
     assert advice in text if advice else "warning" not in text
     assert [one.value.decode() for one in records(shell)] == content.splitlines()
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_document_is_noticed_however_it_arrives(shell, monkeypatch, encoding):
+    monkeypatch.setattr(lines, "CHUNK_BYTES", 1)
+    content = (" " * 600 + '\r\n{"items": [\r\n{"id": 1}\r\n]}').encode(encoding)
+    assert shell.produce(content, "--text").count("one JSON document of several lines") == 1
+
+
+def test_a_key_field_in_a_document_gets_the_same_advice(shell):
+    text = shell.produce(b'{"items": [\n{"id": 1}\n]}', "--key-field", "id", code=Exit.USAGE)
+    assert "jq -c '.features[]' FILE" in text
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 7, 1 << 20])

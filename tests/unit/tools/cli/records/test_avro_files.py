@@ -1,0 +1,188 @@
+"""`ringlog produce` with Avro container files."""
+
+import gzip
+import io
+import json
+import struct
+import sys
+import tracemalloc
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from uuid import UUID
+
+import fastavro
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+from ringlog.services.files.formats.avro_rows import AvroReader
+from ringlog.tools.cli import main
+from ringlog.tools.cli.exits import Exit
+from tests.fixtures.avro_files import SYNC, avro_file, record
+from tests.unit.services.files import test_formats
+from tests.unit.tools.cli.records.test_first_try import records
+
+address = test_formats.address
+shell = test_formats.shell
+
+AT = datetime(2026, 1, 31, 8, 0, 0, 120_000, tzinfo=UTC)
+AT_MS = 1_769_846_400_120
+NUMBERED = record(n="long")
+ROWS = [{"n": n} for n in range(1000, 1300)]
+
+
+def logical(kind, name, /, **more):
+    return {"type": kind, "logicalType": name, **more}
+
+
+def values(shell):
+    return [json.loads(one.value) for one in records(shell)]
+
+
+@pytest.mark.parametrize("codec", ["null", "deflate", "snappy", "zstandard", "bzip2", "xz", "lz4"])
+def test_each_row_becomes_a_record(shell, codec):
+    shell.produce(avro_file(NUMBERED, ROWS, codec=codec, sync_interval=200), "--key-field=n")
+    assert values(shell) == ROWS
+    assert records(shell)[0].key == b"1000"
+
+
+def test_types_get_the_same_json_as_in_parquet(shell):
+    local = AT.replace(tzinfo=None)
+    uuid = UUID(int=7)
+    columns = {
+        "text": ("string", "Zoë\n", pa.string()),
+        "big": ("long", 2**63 - 1, pa.int64()),
+        "none": (["null", "double"], None, pa.float64()),
+        "nan": (["null", "double"], float("nan"), pa.float64()),
+        "floats": ({"type": "array", "items": "float"}, [0.1, -1e999], pa.list_(pa.float32())),
+        "bytes": ("bytes", b"\xff\0", pa.binary()),
+        "map": ({"type": "map", "values": "int"}, {"a": 1}, pa.map_(pa.string(), pa.int32())),
+        "price": (logical("bytes", "decimal", precision=9, scale=2), Decimal("-12.50"), None),
+        "tiny": (logical("bytes", "decimal", precision=12, scale=9), Decimal("1e-9"), None),
+        "day": (logical("int", "date"), date(1969, 7, 20), None),
+        "clock": (logical("int", "time-millis"), time(14, 0, 0, 500_000), pa.time32("ms")),
+        "ms": (logical("long", "timestamp-millis"), AT, pa.timestamp("ms", "UTC")),
+        "us": (logical("long", "local-timestamp-micros"), local, pa.timestamp("us")),
+        "ns": (logical("long", "timestamp-nanos"), -1, pa.timestamp("ns", "UTC")),
+        "whole": (logical("long", "timestamp-micros"), 0, pa.timestamp("us", "UTC")),
+        "uuid": (logical("string", "uuid"), str(uuid), None),
+        "binary_uuid": (logical("fixed", "uuid", name="Id", size=16), uuid.bytes, pa.uuid()),
+    }
+    schema = record(**{name: kind for name, (kind, _, _) in columns.items()})
+    row = {name: value for name, (_, value, _) in columns.items()}
+    table = pa.table({name: pa.array([value], kind) for name, (_, value, kind) in columns.items()})
+    pq.write_table(table, parquet := io.BytesIO())
+    for content in (avro_file(schema, [row]), parquet.getvalue()):
+        assert "warning" not in shell.produce(content, "--key-field=bytes", "--timestamp-field=ms")
+    ours, theirs = records(shell)
+    assert ours.value == theirs.value
+    assert (ours.key, ours.timestamp) == (theirs.key, theirs.timestamp) == (b"\xff\0", AT_MS)
+
+
+def test_a_duration_keeps_its_months_and_an_unknown_type_its_storage(shell):
+    schema = record(
+        wait=logical("fixed", "duration", name="Wait", size=12),
+        state={"type": "enum", "name": "State", "symbols": ["OPEN"]},
+        code=logical("string", "varchar"),
+    )
+    row = {"wait": struct.pack("<III", 1, 2, 10_500), "state": "OPEN", "code": "a"}
+    assert "'code' has the unknown type 'varchar'" in shell.produce(avro_file(schema, [row]))
+    assert values(shell) == [row | {"wait": "P1M2DT10.5S"}]
+
+
+def test_a_default_of_the_wrong_type_does_no_harm(shell):
+    schema = record(n="long")
+    schema["fields"][0]["default"] = 1234
+    shell.produce(avro_file(schema, ROWS[:1]).replace(b"1234", b"null"))
+    assert values(shell) == ROWS[:1]
+
+
+def test_rows_need_not_be_records(shell):
+    content = avro_file(["null", "string"], ["a", None])
+    assert "no field named 'id'" in shell.produce(content, "--key-field=id", code=Exit.USAGE)
+    shell.produce(gzip.compress(content))
+    shell.produce(avro_file(NUMBERED, []))
+    assert values(shell) == ["a", None]
+
+
+def test_nested_keys_bad_rows_and_skip(shell, tmp_path):
+    schema = record(user=["null", record("User", id="long")])
+    content = avro_file(schema, [{"user": {"id": 1}}, {"user": None}, {"user": {"id": 3}}])
+    assert "it has 'user'" in shell.produce(content, "--key-field=user.di", code=Exit.USAGE)
+    assert "row 2 of the input" in shell.produce(content, "--key-field=user.id", code=Exit.USAGE)
+    shell.produce(content, "--key-field=user.id", "--skip=1", f"--bad-rows={tmp_path}/bad")
+    assert [one.key for one in records(shell)] == [b"1", b"3"]
+    assert json.loads((tmp_path / "bad").read_text())["row"] == '{"user":null}'
+
+
+def test_a_folder_adds_its_fields_and_a_schema_file_is_not_sent(shell, tmp_path):
+    (folder := tmp_path / "in/day=7").mkdir(parents=True)
+    (folder / "a.avro").write_bytes(avro_file(NUMBERED, ROWS[:1]))
+    command = ["produce", shell.topic, str(tmp_path / "in"), "-b", shell.address, "--key-field=day"]
+    assert main(command) == Exit.DONE
+    (folder / "a.avsc").write_text(json.dumps(NUMBERED))
+    assert main(command) == Exit.USAGE
+    assert shell.stored() == b'7>{"n":1000,"day":7}|'
+
+
+def damaged_files():
+    """Yield files whose second block is damaged, and where that block starts."""
+    for codec in ("null", "snappy", "bzip2"):
+        content = avro_file(NUMBERED, ROWS, codec=codec, sync_interval=200)
+        start = content.index(SYNC, content.index(SYNC) + 1) + len(SYNC)
+        end = content.index(SYNC, start)
+        changes = {
+            "cut in the count": content[: start + 1],
+            "cut in the rows": content[: start + 30],
+            "cut in the marker": content[: end + 3],
+            "wrong marker": content[:end] + b"?" + content[end + 1 :],
+            "lower count": content[:start] + b"\x02" + content[start + 2 :],
+            "huge size": content[: start + 2] + b"\xfe\xff\xff\xff\x7f" + content[start + 4 :],
+        }
+        if codec != "null":
+            flipped = bytes([content[end - 8] ^ 2])
+            changes["changed byte"] = content[: end - 8] + flipped + content[end - 7 :]
+        for name, changed in changes.items():
+            yield pytest.param(changed, start, id=f"{codec}, {name}")
+
+
+@pytest.mark.parametrize(("content", "start"), list(damaged_files()))
+def test_damage_is_located_and_its_block_is_not_sent(shell, content, start):
+    error = shell.produce(content, code=Exit.USAGE)
+    assert f"in the block at byte {start}, from row 101 on" in error
+    assert values(shell) == ROWS[:100]
+
+
+def test_what_cannot_be_read_is_named(shell, monkeypatch):
+    content = avro_file(NUMBERED, ROWS)
+    assert "in its header" in shell.produce(content[:40], code=Exit.USAGE)
+    assert "omit --format" in shell.produce(content, "--format=csv", code=Exit.USAGE)
+    late = avro_file(record(at=logical("long", "timestamp-millis")), [{"at": 0}, {"at": 2**62}])
+    assert "row 2 of the input has the timestamp" in shell.produce(late, code=Exit.USAGE)
+    monkeypatch.setitem(sys.modules, "fastavro", None)
+    assert "reading Avro needs fastavro" in shell.produce(content, code=Exit.USAGE)
+    assert not records(shell)
+
+
+def test_deep_nesting_is_an_error_and_no_crash(shell):
+    schema = record(next=["null", "Row"])
+    shell.produce(avro_file(schema, [{"next": {"next": None}}]))
+    fastavro.schemaless_writer(block := io.BytesIO(), "bytes", b"\x02" * 500_000 + b"\0")
+    content = avro_file(schema, []) + b"\x02" + block.getvalue() + SYNC
+    assert "row 1 of the input is nested too deeply" in shell.produce(content, code=Exit.USAGE)
+    assert values(shell) == [{"next": {"next": None}}]
+
+
+def test_memory_does_not_grow_with_the_file():
+    header, _, block = avro_file("string", ["x" * 1000] * 100, sync_interval=1 << 20).partition(
+        SYNC
+    )
+    chunks = iter([header + SYNC, *[block] * 300])
+    tracemalloc.start()
+    try:
+        count = sum(len(one.rows) for one in AvroReader(chunks, None, None, {}, print).blocks())
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert count == 30_000
+    assert peak_bytes < 3 << 20
