@@ -254,6 +254,14 @@ def _with_context(headers: HeadersLike | None) -> Headers:
     return (*(pair for pair in given if pair[0] not in carrier), *to_headers(carrier))
 
 
+def _span_headers() -> Headers:
+    """Return the headers that name the current span, without baggage, for the outbox."""
+    carrier: dict[str, str] = {}
+    if (span := trace.get_current_span()).get_span_context().is_valid:
+        propagate.inject(carrier, trace.set_span_in_context(span, context.Context()))
+    return to_headers(carrier)
+
+
 def _end_when_stored(span: trace.Span, result: object) -> None:
     if isinstance(result, Delivery | AsyncDelivery):
         result.add_done_callback(functools.partial(_end_send, span))

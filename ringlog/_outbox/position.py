@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from ringlog.client import Consumer, InvalidArgument, TopicPartition
+from ringlog.client import Consumer, InvalidArgument, Record, TopicPartition
 
 PREFIX = "ringlog-outbox."
 KEY = b"position"
@@ -28,6 +28,12 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
 
 def read_position(consumer: Consumer, topic: str) -> Position | None:
     """Return the last committed position, or None if there is none yet."""
+    record = last_record(consumer, topic)
+    return None if record is None else _decoded(topic, record.value)
+
+
+def last_record(consumer: Consumer, topic: str) -> Record | None:
+    """Return the record that has the last committed position."""
     partition = TopicPartition(topic, 0)
     end = consumer.end_offsets([partition])[partition]
     # Much may be waiting for compaction, so look at the end first. A replay reads as far as the
@@ -38,7 +44,7 @@ def read_position(consumer: Consumer, topic: str) -> Position | None:
         start = max(first, end - count)
         records = (one for one in consumer.replay(topic, {0: start}) if one.key == KEY)
         if last := deque(records, maxlen=1):
-            return _decoded(topic, last[0].value)
+            return last[0]
         if start == first:
             return None
         count *= 8

@@ -10,9 +10,10 @@ knows to be committed, so one that was frozen or fenced can do no harm when it c
 
 A topic whose row the cluster refuses is held: its rows stay in the table, in order, and the other
 topics go on.
+
+A redundant relay waits for its turn before step 1, and again whenever it has been fenced.
 """
 
-import logging
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack
@@ -20,18 +21,14 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog._outbox import position
+from ringlog._outbox import position, schemas, standby
+from ringlog._outbox.cluster import Cluster
+from ringlog._outbox.database import Database, DatabaseFailed
 from ringlog._outbox.position import Position
+from ringlog._outbox.problems import REMINDER_MS, log
 from ringlog._outbox.rows import Row
-from ringlog._outbox.table import (
-    Database,
-    DatabaseFailed,
-    Identity,
-    Table,
-    check_name,
-    delete_statement,
-)
-from ringlog.client import Admin, BatchProducer, Consumer, errors
+from ringlog._outbox.table import Identity, Oldest, Table, check_name
+from ringlog.client import errors
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.network.engine import monotonic_ms, wall_ms
 from ringlog.client.producer.delivery import Delivery
@@ -44,7 +41,8 @@ MAX_POLL_MS = 1_000
 OUTAGE_RETRY_MS = 500
 REFUSAL_RETRY_MS = 5_000
 AGE_INTERVAL_MS = 1_000
-REMINDER_MS = 60_000
+REMEMBERED_ROWS = 10_000
+"""At least so many recent rows are recognized if the database returns them after their deletion."""
 TRANSACTION_TIMEOUT_MS = 5_000
 """How long readers wait behind a relay that was killed, unless another takes over sooner."""
 
@@ -64,8 +62,6 @@ _NOT_THE_ROWS_FAULT = (
     errors.DeadlineExceeded,
     errors.ClientClosed,
 )
-
-log = logging.getLogger("ringlog.outbox")
 
 
 class Hold(NamedTuple):
@@ -87,26 +83,40 @@ class Relay:
         bootstrap_servers: str | None = None,
         standby_servers: str | None = None,
         credentials: str | None = None,
+        redundant: bool = False,
     ) -> None:
+        self.database = database
         self.is_stopping = False
         self.outage = "starting"
         """Why nothing can be sent, or ""."""
         self.holds: dict[str, Hold] = {}
         self.sent = 0
-        self.oldest_ms: int | None = None
-        """When the oldest row was inserted, as of the last look at the table."""
+        self.oldest: Oldest | None = None
+        """The oldest row, as of the last look at the table."""
+        self.other_schemas = schemas.OtherSchemas()
+        self.is_standby = redundant
+        """True while it leaves the work to another relay."""
         self.active_ms = monotonic_ms()
         """When the latest round began."""
         self._table = Table(database)
         self._name = name if name is None else check_name(name)
-        self._servers = bootstrap_servers
-        self._standby_servers = standby_servers
-        self._credentials = credentials
+        self._cluster = Cluster(bootstrap_servers, standby_servers, credentials)
+        self._is_redundant = redundant
+        self._standby = standby.Standby(monotonic_ms)
         self._clients = ExitStack()
         self._identity: Identity | None = None
         self._is_settled = False
         """True while the table is known to have no row that is already in the cluster."""
+        self._has_checked_cluster = False
+        self._has_producer = False
+        self._has_taken_over = False
+        self._last: Position | None = None
+        self._deleted: dict[int, str] = {}
+        """The UUID of each row that was deleted lately, by its id."""
+        self._deleted_before: dict[int, str] = {}
         self._max_rows = BATCH_ROWS
+        self._next_heartbeat_ms = 0
+        self._next_schemas_ms = 0
         self._next_age_ms = 0
         self._next_reminder_ms = 0
 
@@ -115,40 +125,61 @@ class Relay:
 
         Raises:
             RinglogError: Another relay has taken over, or the settings or rights are wrong. With
-                `until_end`, also if rows are left because of a refusal or a stop.
+                `until_end`, also if rows are left because of a refusal or a stop, or are in a
+                schema that no relay reads.
         """
+        if until_end and self._is_redundant:
+            raise InvalidArgument(
+                "--redundant is for relays that run all the time", hint="leave out --until-end"
+            )
         with self._clients:
-            while not self.is_stopping:
-                self.active_ms = monotonic_ms()
-                try:
-                    is_idle = not self._round()
-                except errors.ProducerFenced as error:
-                    raise errors.ProducerFenced(
-                        f"another relay has taken over {self._topic}",
-                        hint="run one relay for each outbox, and give a copy of the database "
-                        "another name",
-                    ) from error
-                except _FATAL:
-                    raise
-                except (RinglogError, DatabaseFailed) as error:
-                    self._wait_out(error)
-                    continue
-                if self.outage not in {"", "starting"}:
-                    log.info("the outage is over")
-                self.outage = ""
-                if is_idle and until_end:
-                    for hold in self.holds.values():
-                        raise hold.report
-                    return
-                if is_idle:
-                    # Beside a long transaction, each poll passes all rows deleted since it began.
-                    took_ms = monotonic_ms() - self.active_ms
-                    _sleep(min(max(POLL_MS, 4 * took_ms), MAX_POLL_MS))
-        if until_end:
+            has_ended = self._loop(until_end=until_end)
+        if not until_end:
+            return
+        if not has_ended:
             raise RinglogError("the relay was stopped before the end", hint="run it again")
+        for hold in self.holds.values():
+            raise hold.report
+        if self.other_schemas.is_failure:
+            raise self.other_schemas.error()
+
+    def _loop(self, *, until_end: bool) -> bool:
+        """Return True at the end of the table, or False after a stop."""
+        while not self.is_stopping:
+            self.active_ms = monotonic_ms()
+            try:
+                is_idle = not self._round()
+                if is_idle and until_end and self._has_ended():
+                    return True
+            except errors.ProducerFenced as error:
+                self._give_way(error)
+                continue
+            except _FATAL:
+                raise
+            except (RinglogError, DatabaseFailed) as error:
+                self._wait_out(error)
+                continue
+            if self.outage not in {"", "starting"}:
+                log.info("the outage is over")
+            self.outage = ""
+            if self.is_standby:
+                _sleep(standby.LOOK_MS)
+            elif is_idle:
+                # Beside a long transaction, each poll passes all rows deleted since it began.
+                took_ms = monotonic_ms() - self.active_ms
+                _sleep(min(max(POLL_MS, 4 * took_ms), MAX_POLL_MS))
+        return False
+
+    def _has_ended(self) -> bool:
+        """Confirm an idle round, whose poll a lagging replica may have answered."""
+        if not self.holds and not self._table.is_empty():
+            return False
+        self._look_at_other_schemas()
+        return True
 
     def _wait_out(self, error: Exception) -> None:
         self._is_settled = False
+        self._standby.note_outage()
         where = "database" if isinstance(error, DatabaseFailed) else "cluster"
         outage = f"waiting for the {where}"
         if outage != self.outage or monotonic_ms() >= self._next_reminder_ms:
@@ -160,35 +191,92 @@ class Relay:
     def _round(self) -> bool:
         """Retry one held topic, and send one batch. Return False if there was nothing to do."""
         if self._identity is None:
-            self._open(self._table.identity(self._name))
-        if monotonic_ms() >= self._next_age_ms:  # first, so that it goes on without the cluster
-            self.oldest_ms = self._table.oldest_ms()
+            self._identity = self._table.identity(self._name)
+            self._topic = position.PREFIX + self._identity.name
+        # These come first, so that they go on without the cluster.
+        if self.is_standby or monotonic_ms() >= self._next_age_ms:
+            self.oldest = self._table.oldest()
             self._next_age_ms = monotonic_ms() + AGE_INTERVAL_MS
+        if monotonic_ms() >= self._next_schemas_ms:
+            self._look_at_other_schemas()
+            if self.other_schemas.unread:
+                log.error("%s", self.other_schemas.error())
+        if not self._has_checked_cluster:
+            self._check_cluster()
+        if self.is_standby and not self._is_our_turn():
+            return False
         self._settle()
         has_retried = self._retry_held_topic()
         self._settle()
         rows = self._next_batch()
         self._deliver(rows)
+        self._send_heartbeat()
+        self._standby.note_progress()
         return has_retried or bool(rows)
 
-    # -- Taking over, and recovering --
+    def _look_at_other_schemas(self) -> None:
+        assert self._identity is not None
+        self._next_schemas_ms = monotonic_ms() + REMINDER_MS
+        try:
+            found = schemas.other_schemas(self.database, self._identity.uuid)
+        except DatabaseFailed as error:  # another schema's trouble must not stop this schema's rows
+            log.warning("cannot look for rows in other schemas: %s", error)
+            return
+        if found.forbidden and found.forbidden != self.other_schemas.forbidden:
+            log.warning(
+                "this role may not read the outbox in %s; make sure that another relay does",
+                schemas.named(found.forbidden),
+            )
+        self.other_schemas = found
 
-    def _open(self, identity: Identity) -> None:
-        """Create the producer. It lasts for the whole run: a new one would fence our successor."""
-        self._topic = position.PREFIX + identity.name
+    # -- Waiting for a turn --
+
+    def _check_cluster(self) -> None:
+        self._cluster.prepare_topic(self._topic)
+        last = (
+            self._read_position()
+        )  # before a takeover, which could fence another database's relay
+        if last is None:  # nothing was ever sent, so there is no relay to wait for
+            self.is_standby = False
+        self._has_checked_cluster = True
+        if self.is_standby:
+            log.info("standing by for %s", self._topic)
+
+    def _is_our_turn(self) -> bool:
+        if self._standby.should_take_over(self.oldest, lambda: self._cluster.offset(self._topic)):
+            log.info("taking over, because rows wait and no relay makes progress")
+            self.is_standby = False
+        return not self.is_standby
+
+    def _give_way(self, error: errors.ProducerFenced) -> None:
+        cause = f"another relay has taken over {self._topic}"
+        if not self._is_redundant:
+            raise errors.ProducerFenced(
+                cause,
+                hint="to run several relays for one outbox, start each with --redundant. Give a "
+                "copy of the database another name",
+            ) from error
+        log.info("%s; standing by", cause)
+        self._clients.close()
+        self.is_standby = True
+        self.holds = {}
+        self._has_producer = False
         self._has_taken_over = False
-        self._producer = BatchProducer(
-            self._servers,
-            standby_servers=self._standby_servers,
-            credentials=self._credentials,
-            client_id="ringlog-outbox",
-            max_block_ms=TRANSACTION_TIMEOUT_MS,
-            request_timeout_ms=TRANSACTION_TIMEOUT_MS,  # so that an outage is reported soon
-            transactional_id=self._topic,
-            transaction_timeout_ms=TRANSACTION_TIMEOUT_MS,
-        )
-        self._clients.enter_context(self._producer)
-        self._identity = identity
+        self._is_settled = False
+
+    def _send_heartbeat(self) -> None:
+        """Commit the position again, to show a waiting relay that held rows are attended to."""
+        is_due = self.holds and monotonic_ms() >= self._next_heartbeat_ms
+        if not (self._is_redundant and is_due):
+            return
+        assert self._identity is not None
+        self._settle()
+        last = self._last or Position(outbox=self._identity.uuid, ids=[], uuids=[])
+        with self._producer.transaction() as tx:
+            tx.send(self._topic, msgspec.json.encode(last), position.KEY, partition=0)
+        self._next_heartbeat_ms = monotonic_ms() + standby.HEARTBEAT_MS
+
+    # -- Taking over, and recovering --
 
     def _settle(self) -> None:
         """Find out which batch was committed last, and delete its rows."""
@@ -196,12 +284,15 @@ class Relay:
             return
         if self._table.identity(self._name) != self._identity:
             raise InvalidArgument("the database has been replaced", hint="start the relay again")
-        if not self._has_taken_over:
-            self._read_position()  # do not fence the relay of another database
+        if not self._has_producer:
+            # It lasts until it is fenced, because a new producer would fence our successor.
+            self._producer = self._cluster.producer(self._topic, TRANSACTION_TIMEOUT_MS)
+            self._clients.enter_context(self._producer)
+            self._has_producer = True
         with self._producer.transaction():
             pass  # it begins only when the last transaction of this id has been decided
         if (last := self._read_position()) is not None:
-            self._table.delete(last.ids, last.uuids)
+            self._delete(last)
         self._is_settled = True
         if not self._has_taken_over:
             self._has_taken_over = True
@@ -209,18 +300,7 @@ class Relay:
 
     def _read_position(self) -> Position | None:
         assert self._identity is not None
-        with Consumer(
-            bootstrap_servers=self._servers,
-            standby_servers=self._standby_servers,
-            credentials=self._credentials,
-            client_id="ringlog-outbox",
-        ) as consumer:
-            try:
-                last = position.read_position(consumer, self._topic)
-            except errors.UnknownTopic:
-                # If the topic exists, this broker has not heard of it yet. So always read again.
-                self._create_position_topic()
-                last = position.read_position(consumer, self._topic)
+        last = self._cluster.position(self._topic)
         if last is not None and last.outbox != self._identity.uuid:
             delete = shell_command("ringlog topic delete", self._topic)
             raise InvalidArgument(
@@ -229,17 +309,31 @@ class Relay:
             )
         return last
 
-    def _create_position_topic(self) -> None:
-        def create(servers: str | None) -> None:
-            with Admin(servers, credentials=self._credentials) as admin:
-                admin.create_topic(self._topic, 1, config=position.TOPIC_SETTINGS, exist_ok=True)
+    def _delete(self, committed: Position) -> None:
+        if len(self._deleted) >= REMEMBERED_ROWS:
+            self._deleted_before = self._deleted
+            self._deleted = {}
+        self._deleted.update(zip(committed.ids, committed.uuids, strict=False))
+        self._last = committed
+        self._table.delete(committed.ids, committed.uuids)
 
-        try:
-            create(self._servers)
-        except (errors.NoBrokerReachable, errors.ReadOnly):
-            if self._standby_servers is None:
-                raise
-            create(self._standby_servers)
+    def _refuse_deleted(self, rows: list[Row]) -> None:
+        """Send nothing while the database returns rows that are in the cluster already.
+
+        Later rows wait too. So a lagging replica never has more than the batch that the position
+        lists, and the next relay recognizes that batch as well.
+        """
+        again = [
+            row
+            for row in rows
+            if row.uuid in (self._deleted.get(row.id), self._deleted_before.get(row.id))
+        ]
+        if again:
+            self._table.delete([row.id for row in again], [row.uuid for row in again])
+            raise DatabaseFailed(
+                f"it still returns row {again[0].id}, which was sent and deleted (connect the "
+                "relay to the primary, and let no trigger or row security policy keep the rows)"
+            )
 
     # -- Sending --
 
@@ -283,6 +377,7 @@ class Relay:
         """Commit the rows and delete them. Return the topics that refused a row."""
         if not rows:
             return set()
+        self._refuse_deleted(rows)
         refusals: dict[str, tuple[Row, RinglogError]] = {}
         deliveries: list[tuple[Row, Delivery]] = []
         self._is_settled = False
@@ -299,7 +394,8 @@ class Relay:
             refusals |= late
         else:
             self.sent += len(committed.ids)
-            self._table.delete(committed.ids, committed.uuids)
+            if committed.ids:
+                self._delete(committed)
             self._is_settled = True
             self._max_rows = min(BATCH_ROWS, 2 * self._max_rows)
         for row, refusal in refusals.values():
@@ -338,7 +434,9 @@ class Relay:
         return sent
 
     def _hold(self, row: Row, error: RinglogError) -> None:
-        discard = f"to discard the row, run: {delete_statement(row)}"
+        options = {} if self.database.schema is None else {"schema": self.database.schema}
+        command = shell_command(self.database.discard_command, row.id, **options)
+        discard = f"to discard the row, run: {command}"
         report = RinglogError(
             f"row {row.id} was refused, so it and the later rows of topic {row.topic!r} stay in "
             f"the outbox: {error.cause}",

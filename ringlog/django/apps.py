@@ -1,6 +1,7 @@
 """The app's configuration."""
 
 from django.apps import AppConfig
+from django.core import checks
 
 
 class RinglogConfig(AppConfig):
@@ -8,3 +9,9 @@ class RinglogConfig(AppConfig):
 
     name = "ringlog.django"
     label = "ringlog"
+
+    def ready(self) -> None:
+        """Register the system check."""
+        from ringlog.django.checks import check_database  # it needs the models
+
+        checks.register(check_database)

@@ -4,7 +4,7 @@ from typing import Any
 
 from django.db import models
 
-from ringlog._outbox import processed_ids, table
+from ringlog._outbox import processed_ids, sql
 
 
 class TopicField(models.CharField):
@@ -30,7 +30,7 @@ class OutboxRow(models.Model):
     class Meta:
         """Django's options."""
 
-        db_table = table.ROWS_TABLE
+        db_table = sql.ROWS_TABLE
         default_permissions = ()
         indexes = (models.Index(fields=["topic", "id"], name="ringlog_outbox_topic"),)
 
@@ -45,7 +45,7 @@ class OutboxIdentity(models.Model):
     class Meta:
         """Django's options."""
 
-        db_table = table.IDENTITY_TABLE
+        db_table = sql.IDENTITY_TABLE
         default_permissions = ()
 
 

@@ -2,14 +2,20 @@
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
+from typing import Any
 
-from django.db import connections, transaction
+from django.core.exceptions import ImproperlyConfigured
+from django.db import Error, connections, transaction
 
-from ringlog._outbox.processed_ids import DatabaseStore, Result, no_wait
+from ringlog._outbox.database import Result
+from ringlog._outbox.problems import report
+from ringlog._outbox.processed_ids import DatabaseStore, no_wait
+from ringlog._outbox.sql import is_write
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.network.engine import wall_ms
+from ringlog.django.database import FROM_SETTING, SETTING, outbox_alias
 from ringlog.idempotency import DEFAULT_TTL_MS
 
 _is_kept: ContextVar[bool] = ContextVar("is_kept")
@@ -22,13 +28,20 @@ class DjangoStore(DatabaseStore):
     def __init__(
         self,
         *,
-        using: str = "default",
+        using: str = FROM_SETTING,
         ttl_ms: int = DEFAULT_TTL_MS,
         clock_ms: Callable[[], int] = wall_ms,
     ) -> None:
-        """Remember each id for `ttl_ms`, in the database with the alias `using`."""
+        """Remember each id for `ttl_ms`, in the database with the alias `using`.
+
+        The default is the setting `RINGLOG_OUTBOX_DATABASE`, or "default". Routers are not asked.
+        """
         super().__init__(ttl_ms, clock_ms)
-        self._using = using
+        self._given_alias = using
+
+    @property
+    def _using(self) -> str:
+        return outbox_alias(self._given_alias)  # a store may be created before the settings
 
     def _check_handler(self, *, is_async: bool) -> None:
         if is_async:
@@ -39,22 +52,75 @@ class DjangoStore(DatabaseStore):
     @contextmanager
     def turn(self, message_id: str) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks it
         """Run the call in a transaction."""
+        connection = connections[self._using]
         token = _is_kept.set(False)
         try:
-            with transaction.atomic(self._using):
-                yield no_wait()
+            with _transaction(connection), self._watching_other_databases():
+                try:
+                    yield no_wait()
+                except Error as error:
+                    if connection.closed_in_transaction:
+                        raise InvalidArgument(
+                            "the handler closed its database connection, which rolled it back",
+                            hint="remove close_old_connections() or close() from the handler; "
+                            "ringlog replaces broken connections between calls",
+                        ) from error
+                    raise
                 if not _is_kept.get():
-                    transaction.set_rollback(rollback=True, using=self._using)
+                    transaction.set_rollback(rollback=True, using=connection.alias)
         finally:
             _is_kept.reset(token)
+
+    @contextmanager
+    def _watching_other_databases(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            for alias in connections:
+                if alias != self._using:
+                    with suppress(ImproperlyConfigured):  # an unused alias may lack its driver
+                        stack.enter_context(connections[alias].execute_wrapper(self._note))
+            yield
+
+    def _note(self, execute: Callable[..., object], statement: object, *others: Any) -> object:  # noqa: ANN401 Django has no types
+        if is_write(statement):
+            alias = others[-1]["connection"].alias
+            report(
+                f"an idempotent handler wrote to the database {alias!r}, but its store commits in "
+                f"{self._using!r}, so a retry can repeat those writes",
+                hint=f"pass using={alias!r} to DjangoStore, or set {SETTING}",
+            )
+        return execute(statement, *others)
 
     def _keep(self) -> None:
         _is_kept.set(True)
 
-    def _is_mysql(self) -> bool:
-        return bool(connections[self._using].vendor == "mysql")
+    def _dialect(self) -> str:
+        return str(connections[self._using].vendor)
 
     def _execute(self, statement: str) -> Result:
         with connections[self._using].cursor() as cursor:
             cursor.execute(statement)
             return Result(cursor.fetchall() if cursor.description else (), cursor.rowcount)
+
+
+@contextmanager
+def _transaction(connection: Any) -> Iterator[None]:  # noqa: ANN401 Django has no types
+    """Like `atomic`, but also commit with `AUTOCOMMIT: False`, where `atomic` commits nothing.
+
+    A transaction that the caller has begun, with `atomic` or `set_autocommit`, stays the caller's.
+    """
+    if connection.settings_dict["AUTOCOMMIT"] or connection.in_atomic_block:
+        with transaction.atomic(connection.alias):
+            yield
+        return
+    connection.commit()  # so that this call's rollback cannot discard earlier writes
+    try:
+        with transaction.atomic(connection.alias, savepoint=False):
+            yield
+    except BaseException:
+        with suppress(Error):
+            connection.rollback()
+        raise
+    if connection.needs_rollback:
+        connection.rollback()
+    else:
+        connection.commit()

@@ -10,12 +10,17 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 from sqlalchemy import Connection, MetaData, event
 from sqlalchemy.orm import Session, SessionTransaction
 
-from ringlog._outbox.processed_ids import DatabaseStore, Result, no_wait, rolled_back_error
+from ringlog._outbox.database import Result
+from ringlog._outbox.problems import report
+from ringlog._outbox.processed_ids import TABLE, DatabaseStore, no_wait, rolled_back_error
+from ringlog._outbox.sql import qualified
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.config import check_function
 from ringlog.idempotency import DEFAULT_TTL_MS
+from ringlog.sqlalchemy.scopes import ScopeWatch, watching_scope
 from ringlog.sqlalchemy.tables import processed_table
+from ringlog.sqlalchemy.transactions import AUTOCOMMIT_HINT, commits_at_once, name_of, writes_of
 
 if TYPE_CHECKING:  # the import needs greenlet
     from sqlalchemy.ext.asyncio import AsyncSession  # noqa: F401 used in a quoted base class
@@ -32,6 +37,9 @@ class _Call(Generic[S]):
     blocking: Session
     """`session` itself, or the one that an async session wraps."""
     transaction: SessionTransaction
+    scope: ScopeWatch
+    connection: Connection | None = None
+    """The connection that has the id's row."""
     may_commit: bool = False
 
     def refuse_commit(self, session: Session) -> None:
@@ -49,6 +57,7 @@ class _SessionStore(DatabaseStore, Generic[S]):
         sessions: Callable[[], S],
         metadata: MetaData,
         *,
+        schema: str | None = None,
         ttl_ms: int = DEFAULT_TTL_MS,
         clock_ms: Callable[[], int] = wall_ms,
     ) -> None:
@@ -58,13 +67,15 @@ class _SessionStore(DatabaseStore, Generic[S]):
             sessions: Returns the session for a call: a `sessionmaker`, its async counterpart, or a
                 scoped session such as Flask-SQLAlchemy's `db.session`. It is closed afterwards.
             metadata: That of your models.
+            schema: The table's schema. The default is that of the connection.
             ttl_ms: The time for which each id is remembered.
             clock_ms: Returns the Unix time in milliseconds.
         """
         super().__init__(ttl_ms, clock_ms)
         check_function("sessions", sessions)
         self._sessions = sessions
-        self._table = processed_table(metadata)
+        self._table = processed_table(metadata, schema)
+        self._clause = self._table.update()  # for a SELECT, a session may choose a replica
         self._calls: ContextVar[_Call[S] | None] = ContextVar("call", default=None)
 
     @property
@@ -90,27 +101,61 @@ class _SessionStore(DatabaseStore, Generic[S]):
 
     @contextmanager
     def _calling(self, session: S, blocking: Session) -> Iterator[None]:
-        call = _Call(session, blocking, blocking.get_transaction() or blocking.begin())
-        token = self._calls.set(call)
-        event.listen(blocking, "before_commit", call.refuse_commit)
-        try:
-            yield
-        finally:
-            event.remove(blocking, "before_commit", call.refuse_commit)
-            self._calls.reset(token)
+        transaction = blocking.get_transaction() or blocking.begin()
+        with watching_scope(self._sessions, blocking) as scope:
+            call = _Call(session, blocking, transaction, scope)
+            token = self._calls.set(call)
+            event.listen(blocking, "before_commit", call.refuse_commit)
+            try:
+                yield
+            finally:
+                event.remove(blocking, "before_commit", call.refuse_commit)
+                self._calls.reset(token)
 
     def _connection(self) -> Connection:
         call = self._call()
         if call.blocking.get_transaction() is not call.transaction:
             raise rolled_back_error()
-        return call.blocking.connection(bind_arguments={"clause": self._table.select()})
+        if call.connection is None:
+            call.connection = call.blocking.connection(bind_arguments={"clause": self._clause})
+        return call.connection
 
     def _execute(self, statement: str) -> Result:
         result = self._connection().exec_driver_sql(statement)
         return Result(result.all(), 0) if result.returns_rows else Result((), result.rowcount)
 
-    def _is_mysql(self) -> bool:
-        return self._connection().dialect.name in {"mysql", "mariadb"}
+    def _dialect(self) -> str:
+        name = self._connection().dialect.name
+        return "mysql" if name == "mariadb" else name
+
+    def _table_name(self) -> str:
+        if self._table.schema is None:
+            return TABLE
+        return qualified(TABLE, self._connection().schema_for_object(self._table), self._dialect())
+
+    def begin(self, message_id: str) -> bool:
+        """See `Store.begin`."""
+        is_new = super().begin(message_id)
+        if commits_at_once(connection := self._connection()):
+            report(
+                f"the store's connection to {name_of(connection)} has autocommit, so the writes of "
+                "a failed call stay, and its retry repeats them",
+                hint=AUTOCOMMIT_HINT,
+            )
+        return is_new
+
+    def _finish_writes(self) -> None:
+        call = self._call()
+        own = self._connection()
+        call.scope.check()
+        call.blocking.flush()
+        for other in writes_of(call.transaction).of_application:
+            if other is not own and not call.blocking.twophase:
+                report(
+                    f"an idempotent handler wrote to {name_of(other)}, which commits apart from "
+                    "the store's ids, so a crash can lose or repeat those writes",
+                    hint=f"bind the table {TABLE} to that engine",
+                )
 
     def _keep(self) -> None:
         call = self._call()

@@ -4,6 +4,7 @@ from contextlib import closing
 
 import pytest
 
+from ringlog._outbox import problems
 from ringlog.testing import LocalBroker
 from tests.outbox.shop import Shop
 
@@ -28,6 +29,17 @@ def small_shop(tmp_path):
     """The application, for tests in which the kind of database does not matter."""
     with closing(Shop(f"sqlite:///{tmp_path}/small.db")) as shop:
         yield shop
+
+
+@pytest.fixture
+def reported(caplog, monkeypatch):
+    """Returns the errors that the outbox has logged, even if an earlier test had the same cause."""
+    monkeypatch.setattr(problems, "_next_ms", {})
+    return lambda: [
+        one.getMessage()
+        for one in caplog.records
+        if (one.name, one.levelname) == ("ringlog.outbox", "ERROR")
+    ]
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """A SQLAlchemy application with an outbox, and relay processes for it."""
 
+import re
 import subprocess
 import sys
 from contextlib import closing, contextmanager
@@ -12,6 +13,14 @@ from ringlog.sqlalchemy import Outbox, SQLAlchemyStore
 from ringlog.sqlalchemy.database import UrlDatabase
 from tests.fixtures.processes import environment
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.metrics.scraping import get
+
+IMPATIENT = (
+    "from ringlog._outbox import standby;"
+    "standby.LOOK_MS = 100; standby.HEARTBEAT_MS = 100; standby.PERIOD_MS = 1500;"
+    "from ringlog.tools.cli import main; main()"
+)
+"""A `ringlog` whose waiting relay takes over sooner."""
 
 
 class Base(DeclarativeBase):
@@ -59,8 +68,8 @@ class Shop:
         """Return the topic of each row in the outbox."""
         return self.sql("SELECT topic FROM ringlog_outbox ORDER BY id")
 
-    def drain(self, address, name="shop", url=None, **options):
-        with closing(UrlDatabase(url or self.url)) as database:
+    def drain(self, address, name="shop", url=None, schema=None, **options):
+        with closing(UrlDatabase(url or self.url, schema)) as database:
             Relay(database, name, bootstrap_servers=address, **options).run(until_end=True)
 
 
@@ -93,3 +102,17 @@ def relay_process(log_path, shop, address, *options, program=("-m", "ringlog")):
     arguments = [*program, "outbox", "relay", "-b", address, *options]
     with Process(log_path, arguments, DATABASE_URL=shop.url) as process:
         yield process
+
+
+def values(broker, topic="orders"):
+    return [record.value.decode() for record in broker.records(topic)]
+
+
+def metrics_address(relay):
+    relay.wait_for_log("serving metrics")
+    return re.search(r"http://(\S+)/metrics", relay.log)[1]
+
+
+def metric(address, name):
+    text = get(address, "/metrics")[1]
+    return float(re.search(rf"^ringlog_outbox_{re.escape(name)} (\S+)", text, re.MULTILINE)[1])

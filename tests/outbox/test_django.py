@@ -7,14 +7,17 @@ import pytest
 
 from tests.fixtures.postgres import django_database
 from tests.fixtures.waiting import until
+from tests.outbox.failover import FailingAddress
 from tests.outbox.shop import Process, Shop
 
 pytestmark = pytest.mark.cluster
 
 TESTS = """
+import io, json
 from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, close_old_connections, connection, transaction
+from django.db.models.signals import post_save
 from django.db.transaction import TransactionManagementError
 from django.test import TestCase, TransactionTestCase
 from django.utils.translation import gettext_lazy
@@ -40,7 +43,36 @@ class InTestCase(TestCase):
         self.assertEqual((record.key, record.value), (b"7", b'{"id":"one"}'))
         self.assertEqual(record.headers[0], ("trace", b"a"))
 
+    def test_status_and_discard(self):
+        def printed(*arguments):
+            call_command(*arguments, stdout=(text := io.StringIO()), stderr=io.StringIO())
+            return text.getvalue()
+
+        outbox.send("orders", 1)
+        self.assertIn("orders", printed("ringlog_outbox_status"))
+        (topic,) = json.loads(printed("ringlog_outbox_status", "--json"))["topics"]
+        self.assertIn("value: 1", printed("ringlog_outbox_discard", topic["oldest_id"]))
+        self.assertEqual(OutboxRow.objects.count(), 0)
+        self.assertRaisesRegex(CommandError, "no row", printed, "ringlog_outbox_discard", 1)
+
+    def test_receiver_for_all_models_may_send(self):
+        def publish(sender, **_):
+            outbox.send("changes", sender.__name__)
+
+        post_save.connect(publish)
+        self.addCleanup(post_save.disconnect, publish)
+        Group.objects.create(name="buyers")
+        self.assertEqual(OutboxRow.objects.count(), 1)
+
 class WithTransactions(TransactionTestCase):
+    def test_handler_that_closes_its_connection_is_told(self):
+        if connection.vendor != "sqlite":  # Django never closes a database in memory
+            book = idempotent(DjangoStore(), name="book")(
+                lambda _: close_old_connections() or Group.objects.create(name="buyers")
+            )
+            with self.assertRaisesRegex(InvalidArgument, "remove close_old_connections"):
+                book(Record(topic="orders"))
+
     def test_relay_refuses_an_open_transaction(self):
         with transaction.atomic(), self.assertRaisesRegex(CommandError, "not committed"):
             call_command("ringlog_relay", "--until-end")
@@ -101,7 +133,90 @@ def manage(database_url, tmp_path):
 def test_project_passes_its_tests(manage):
     with manage("test", "shop_tests") as tests:
         assert tests.exit_code() == 0, tests.log
-    assert "Ran 4 tests" in tests.log
+    assert "Ran 7 tests" in tests.log
+
+
+SET_UPS = """
+from django.conf import settings
+from django.contrib.auth.models import Group
+from django.core import checks
+from django.core.management import call_command
+from django.db import connection, connections, transaction
+from django.test import SimpleTestCase, override_settings
+from ringlog.client import Record
+from ringlog.django import DjangoStore, outbox
+from ringlog.django.models import OutboxRow
+from ringlog.idempotency import idempotent
+
+case = SimpleTestCase()
+for alias in connections:
+    call_command("migrate", database=alias, verbosity=0)
+
+class Router:
+    def db_for_write(self, model, **hints):
+        return "orders"
+
+with case.assertLogs("ringlog.outbox", "ERROR") as logs, transaction.atomic("orders"):
+    outbox.send("first", 1)
+assert "using='orders'" in logs.output[0]
+with override_settings(DATABASE_ROUTERS=[Router()]):
+    assert [one.id for one in checks.run_checks()] == ["ringlog.W001"]
+    book = idempotent(DjangoStore(), name="book")(lambda one: Group.objects.create(name=one.topic))
+    with case.assertLogs("ringlog.outbox", "ERROR") as logs:
+        book(Record(topic="first"))
+    assert "using='orders' to DjangoStore" in logs.output[0]
+    with override_settings(RINGLOG_OUTBOX_DATABASE="orders"), case.assertNoLogs("ringlog.outbox"):
+        assert checks.run_checks() == []
+        book(Record(topic="second"))
+        with transaction.atomic("orders"):
+            outbox.send("second", 1)
+            transaction.set_rollback(True, "orders")
+        outbox.send("without-a-transaction", 1)
+with override_settings(RINGLOG_OUTBOX_DATABASE="missing"):
+    assert [one.id for one in checks.run_checks()] == ["ringlog.E001"]
+assert [OutboxRow.objects.using(alias).count() for alias in connections] == [1, 1]
+
+connection.close()
+connection.settings_dict["AUTOCOMMIT"] = False
+if connection.vendor == "mysql":
+    connection.settings_dict["OPTIONS"]["client_flag"] = 0  # without FOUND_ROWS
+
+@idempotent(DjangoStore())
+def manual(record):
+    Group.objects.create(name=record.topic)
+    return record.topic != "failed"
+
+results = [manual(Record(topic=topic)) for topic in ("one", "failed", "one", "two")]
+assert results == [True, False, True, True]
+connection.close()
+assert sorted(Group.objects.values_list("name", flat=True)) == ["one", "two"]
+"""
+
+
+def test_second_database_and_manual_transactions(manage, tmp_path):
+    second = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{tmp_path}/orders.db"}
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write(f"DATABASES['orders'] = {second}\n")
+    (tmp_path / "set_ups.py").write_text(SET_UPS)
+    with manage("shell", "-c", "import set_ups") as program:
+        assert program.exit_code() == 0, program.log
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+def test_relay_command_leaves_a_silent_connection(manage, shop, local, postgres, tmp_path):
+    with closing(FailingAddress(postgres.port)) as proxy:
+        with (tmp_path / "settings.py").open("a") as settings:
+            settings.write(f"DATABASES['default']['PORT'] = {proxy.port}\n")
+            settings.write("from ringlog._outbox import database\ndatabase.DEADLINE_MS = 1000\n")
+        with manage("ringlog_relay", "--redundant", "-b", local.address) as relay:
+            relay.wait_for_log("relaying as")
+            proxy.fail_over()
+            shop.send("orders", 1)
+            relay.wait_for_log("no answer within")
+            until(lambda: not shop.waiting(), lambda: relay.log)
+            relay.terminate()
+            assert relay.exit_code() == 0
+    assert relay.log.endswith("sent 1 row\n")
 
 
 def test_relay_command_outlasts_a_restart_of_the_database(manage, database_url, local, request):

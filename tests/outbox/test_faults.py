@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import re
 import signal
 import threading
 import time
@@ -17,7 +18,7 @@ from ringlog.idempotency import idempotent
 from ringlog.testing import LocalBroker
 from tests.fixtures.seeds import seeds
 from tests.fixtures.waiting import until
-from tests.outbox.shop import Account, Shop, outbox, relay_process
+from tests.outbox.shop import IMPATIENT, Account, Shop, outbox, relay_process
 
 pytestmark = pytest.mark.cluster
 
@@ -50,11 +51,14 @@ class World:
         self.relay = self._start_relay()
 
     def _start_relay(self):
-        address, log = self.broker.address, next(self._logs)
-        relay = relay_process(log, self.source, address, "--name=shop", program=self._program)
-        relay = self._stack.enter_context(relay)
+        relay = self._spawn("--name=shop")
         relay.wait_for_log("relaying as")
         return relay
+
+    def _spawn(self, *options):
+        address, log = self.broker.address, next(self._logs)
+        relay = relay_process(log, self.source, address, *options, program=self._program)
+        return self._stack.enter_context(relay)
 
     def write(self, seed, stop):
         rng = random.Random(seed)
@@ -91,6 +95,7 @@ class World:
 
     def kill(self):
         self.relay.kill()
+        self.relay.wait()
         self.relay = self._start_relay()
 
     def kill_before_delete(self):
@@ -100,6 +105,7 @@ class World:
         )
         self.relay.wait_for_log("no deletes")
         self.relay.kill()
+        self.relay.wait()
         self.source.sql("DROP TRIGGER fail ON ringlog_outbox")
         self.relay = self._start_relay()
 
@@ -126,10 +132,39 @@ class World:
         self._postgres.start()
 
 
-def run(postgres, folder, seed, faults, program=("-m", "ringlog")):
+class RedundantWorld(World):
+    """Two relays run all the time. A relay that is killed is replaced by a waiting relay."""
+
+    def __init__(self, *arguments):
+        self.relays = []
+        super().__init__(*arguments)
+
+    def _start_relay(self):
+        self.relays = [one for one in self.relays if one.poll() != -signal.SIGKILL]
+        while len(self.relays) < 2:
+            self.relays.append(self._spawn("--name=shop", "--redundant"))
+            until(lambda: re.search("relaying as|standing by", self.relays[-1].log))
+        return self.relays[0]
+
+    def wait_for_progress(self):
+        super().wait_for_progress()
+        assert [one.poll() for one in self.relays] == [None, None]
+        # Each line begins with its time.
+        self.relay = max(self.relays, key=lambda one: re.findall(".*relaying as", one.log)[-1:])
+
+    def freeze(self):
+        frozen = self.relay
+        count = frozen.log.count("has taken over")
+        frozen.send_signal(signal.SIGSTOP)
+        self.wait_for_progress()
+        frozen.send_signal(signal.SIGCONT)
+        frozen.wait_for_log("has taken over", count + 1)
+
+
+def run(postgres, folder, seed, faults, program=("-m", "ringlog"), kind=World):
     """Check the copy, and return each account's versions as committed and as stored."""
     with ExitStack() as stack:
-        world = World(stack, postgres, folder, seed, program)
+        world = kind(stack, postgres, folder, seed, program)
         handler = idempotent(world.copy.store, name="count")(world.count)
         stop = threading.Event()
         with ThreadPoolExecutor(4) as threads, world.consumer() as consumer:
@@ -162,6 +197,13 @@ def run(postgres, folder, seed, faults, program=("-m", "ringlog")):
 def test_each_commit_is_stored_once_in_order_and_takes_effect_once(postgres, tmp_path, seed):
     faults = random.Random(seed).sample(FAULTS, len(FAULTS))
     committed, stored = run(postgres, tmp_path, seed, faults)
+    assert stored == committed
+
+
+@seeds(0)
+def test_the_same_holds_with_two_relays(postgres, tmp_path, seed):
+    faults = [one for one in random.Random(seed).sample(FAULTS, len(FAULTS)) if one != "overlap"]
+    committed, stored = run(postgres, tmp_path, seed, faults, ("-c", IMPATIENT), RedundantWorld)
     assert stored == committed
 
 

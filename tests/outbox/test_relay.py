@@ -21,23 +21,9 @@ from tests.fixtures.mirror import Pair
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
 from tests.metrics.scraping import get
-from tests.outbox.shop import Shop, relay_process
+from tests.outbox.shop import Shop, metric, metrics_address, relay_process, values
 
 pytestmark = pytest.mark.cluster
-
-
-def values(broker, topic="orders"):
-    return [record.value.decode() for record in broker.records(topic)]
-
-
-def metrics_address(relay):
-    relay.wait_for_log("serving metrics")
-    return re.search(r"http://(\S+)/metrics", relay.log)[1]
-
-
-def metric(address, name):
-    text = get(address, "/metrics")[1]
-    return float(re.search(rf"^ringlog_outbox_{re.escape(name)} (\S+)", text, re.MULTILINE)[1])
 
 
 def test_refused_rows_hold_only_their_topics(shop, local):
@@ -50,7 +36,7 @@ def test_refused_rows_hold_only_their_topics(shop, local):
     shop.send("keyed", "no key")
     shop.send("memory", 1)
     shop.send("orders", 1, 2, 3)
-    with pytest.raises(RinglogError, match=r"row \d+ was refused.*DELETE FROM ringlog_outbox"):
+    with pytest.raises(RinglogError, match=r"row (\d+) was refused.*ringlog outbox discard \1"):
         shop.drain(local.address)
     assert values(local) == ["1", "2", "3"]
     assert values(local, "small") == ["1", "2"]
@@ -71,7 +57,8 @@ def test_held_topic_is_reported_and_continues_after_the_remedy(small_shop, local
         assert get(address, "/healthz")[0] == 200
         assert "ringlog topic create missing" in relay.log
         local.create_topic("missing")
-        small_shop.sql(re.search(r"DELETE FROM \w+ WHERE id = 3", relay.log)[0])
+        discard = re.search(r"ringlog (outbox discard 3)", relay.log)[1].split()
+        assert ringlog(*discard, "--database-url", small_shop.url).returncode == 0
         until(lambda: metric(address, 'health{state="ok"}'))
         until(lambda: metric(address, "oldest_row_age_seconds") == 0)
         until(lambda: metric(address, "rows_sent_total") == 3)
@@ -131,6 +118,7 @@ def test_databases_do_not_disturb_each_other(small_shop, local, tmp_path):
         small_shop.send("orders", 4)
         assert relay.exit_code() != 0
         assert "another relay has taken over" in relay.log
+        assert "--redundant" in relay.log
     assert (values(local), small_shop.waiting()) == (["1", "2", "3"], ["orders"])
 
 
@@ -141,6 +129,16 @@ def test_row_of_a_restored_database_is_not_taken_for_the_last_batch(small_shop, 
     small_shop.sql("UPDATE ringlog_outbox SET id = 1")
     small_shop.drain(local.address)
     assert values(local) == ["1", "2"]
+
+
+def test_copy_of_a_sent_row_is_sent(small_shop, local):
+    small_shop.send("orders", 1)
+    small_shop.sql("CREATE TABLE archive AS SELECT * FROM ringlog_outbox")
+    small_shop.drain(local.address)
+    small_shop.sql("UPDATE archive SET id = 2")
+    small_shop.sql("INSERT INTO ringlog_outbox SELECT * FROM archive")
+    small_shop.drain(local.address)
+    assert values(local) == ["1", "1"]
 
 
 def fail_to_delete(shop, log_path, address, *options):
@@ -166,6 +164,16 @@ def test_position_is_found_behind_aborted_batches(small_shop, local, tmp_path):
     assert (values(local), small_shop.waiting()) == (["1"], [])
     with Admin(local.address) as admin:
         assert admin.describe_topic(name).config["cleanup.policy"] == "compact"
+
+
+def test_position_topic_is_compacted_or_reported(small_shop, caplog):
+    with LocalBroker(auto_create_topics=True) as broker, Admin(broker.address) as admin:
+        small_shop.drain(broker.address)
+        assert admin.describe_topic("ringlog-outbox.shop").config["cleanup.policy"] == "compact"
+        assert "compacted" not in caplog.text
+        admin.alter_topic("ringlog-outbox.shop", {"cleanup.policy": "delete"})
+        small_shop.drain(broker.address)
+    assert "topic alter ringlog-outbox.shop --config cleanup.policy=compact" in caplog.text
 
 
 def test_position_cannot_change_after_it_is_read(small_shop, local, monkeypatch):
@@ -231,6 +239,10 @@ def test_rights_of_the_manual_suffice_and_a_missing_one_is_named(small_shop):
     [
         ("sqlite://", (), "has no table ringlog_outbox"),
         ("sqlite://", ("--name", "two words"), "invalid outbox name"),
+        ("sqlite://", ("--engine", "shop:engine"), "either --database-url or --engine"),
+        ("sqlite://", ("--redundant", "--until-end"), "leave out --until-end"),
+        ("sqlite://", ("--schema", "north"), "SQLite has no schemas"),
+        ("sqlite://", ("--schema", "100%"), "invalid schema name"),
         ("sqlite://", ("--metrics-listen", "port"), "--metrics-listen"),
         ("postgres://anna:secret@127.0.0.1:9/shop", (), "does not know its scheme"),
         ("postgresql+pg8000://anna:secret@127.0.0.1:9/shop", (), "driver is missing"),

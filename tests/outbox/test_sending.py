@@ -10,10 +10,13 @@ import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
+from opentelemetry import baggage, context, trace
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
+from sqlalchemy.orm import registry
 
 from ringlog._outbox.rows import MAX_ROW_BYTES
 from ringlog.client import InvalidArgument, RecordTooLarge, SerializationFailed
+from ringlog.client.tracing import process_span
 from ringlog.sqlalchemy import AsyncOutbox, Outbox
 from tests.fixtures.waiting import until
 from tests.outbox.shop import Account, Base, outbox, relay_process
@@ -149,3 +152,37 @@ def test_alembic_sees_the_tables_and_then_no_change(database_url):
         metadata.create_all(connection)
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
     engine.dispose()
+
+
+def test_event_has_the_generated_id_of_its_object(small_shop):
+    class Order:
+        pass
+
+    table = sa.Table("orders", sa.MetaData(), sa.Column("id", sa.Integer, primary_key=True))
+    registry().map_imperatively(Order, table)
+    table.create(small_shop.engine)
+    with small_shop.sessions.begin() as session:
+        session.add(order := Order())
+        outbox.send(session, "orders", order, value_serializer=lambda one: b"%d" % one.id)
+    assert small_shop.sql("SELECT record_value FROM ringlog_outbox") == [b"1"]
+
+
+def test_row_has_the_context_of_the_current_span(small_shop, local):
+    span = trace.NonRecordingSpan(trace.SpanContext(trace_id=7, span_id=9, is_remote=False))
+    with trace.use_span(span):
+        token = context.attach(baggage.set_baggage("user", "anna"))
+        small_shop.send("orders", 1)
+        small_shop.send("orders", 2, headers={"traceparent": "of the caller"})
+        small_shop.send("orders", b"x" * MAX_ROW_BYTES, value_serializer=None)
+        context.detach(token)
+    small_shop.send("orders", 4)
+    small_shop.drain(local.address)
+    records = local.records("orders")
+    assert [list(record.headers[:-2]) for record in records] == [
+        [("traceparent", b"00-%032x-%016x-00" % (7, 9))],
+        [("traceparent", b"of the caller")],
+        [],
+        [],
+    ]
+    with process_span(records[0]) as handling:
+        assert handling.get_span_context().trace_id == 7

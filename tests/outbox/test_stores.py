@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from ringlog.client import BatchProducer, Consumer, InvalidArgument, Record, RinglogError
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, Outbox, SQLAlchemyStore
+from tests.fixtures.processes import environment, ringlog
 from tests.outbox.shop import Account, Base, outbox
 
 pytestmark = pytest.mark.cluster
@@ -209,3 +210,45 @@ def test_misuse_is_explained(small_shop):
         idempotent(store, name="outer")(inner)(RECORD)
     with pytest.raises(InvalidArgument, match=r"Base\.metadata"):
         Outbox(Base)
+
+
+TYPED = """
+from ringlog.idempotency import SQLiteStore, idempotent
+
+store = SQLiteStore(__file__ + ".db")
+
+@idempotent(store)
+def welcome(user_id: int):
+    print("welcome", user_id)
+
+@idempotent(store)
+async def in_loop(user_id: int):
+    print("welcome", user_id)
+
+def each(user_ids: list[int]):
+    for user_id in user_ids:
+        welcome(user_id)
+"""
+
+
+@pytest.fixture
+def typed_worker(local, tmp_path):
+    (tmp_path / "typed.py").write_text(TYPED)
+    shell = environment(PYTHONPATH=str(tmp_path))
+    words = ("--topic", "orders", "--until-end", "-b", local.address)
+    return lambda *others: ringlog("worker", *others, *words, shell=shell)
+
+
+@pytest.mark.parametrize("function", ["typed:welcome", "typed:in_loop"])
+def test_typed_value_has_the_id_of_its_record(typed_worker, local, function):
+    local.produce("orders", "1", "1")
+    assert typed_worker(function, "--group", "first").stdout.count(b"welcome 1") == 2
+    local.produce("orders", "2")
+    assert typed_worker(function, "--group", "again").stdout == b"welcome 2\n"
+
+
+def test_parts_of_a_value_do_not_share_the_id_of_its_record(typed_worker, local):
+    local.produce("orders", "[1, 2]")
+    result = typed_worker("typed:each", "--group", "mail", "--max-attempts", "1")
+    assert b"this int has no id" in result.stderr
+    assert result.stdout == b""

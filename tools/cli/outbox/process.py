@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from queue import Empty, SimpleQueue
 
-from ringlog._outbox.relay import Relay, log
+from ringlog._outbox.problems import log
+from ringlog._outbox.relay import Relay
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.worker.log_format import log_to_stderr
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
@@ -17,6 +18,9 @@ STOP_S = 5
 HELP = {
     "name": "The outbox's name in the cluster. The first relay stores it in the database, and "
     "picks a random one if none is given.",
+    "schema": "The schema of the outbox's tables. Default: that of the connection.",
+    "redundant": "Run beside other relays that have this option. One works, and another takes "
+    "over when rows wait.",
     "until_end": "Exit once no row is left. It is an error if refused rows remain.",
     "metrics_listen": "Serve /metrics, /healthz and /readyz.",
     "standby_servers": "Brokers of the standby site, where the relay continues after a failover.",
@@ -33,7 +37,7 @@ def show_log() -> None:
 
 
 def serve(relay: Relay, metrics_listen: str | None, *, until_end: bool) -> None:
-    """Run the relay on this thread, which has the application's database connection."""
+    """Run the relay on this thread, whose database connection it may borrow."""
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():
             stack.enter_context(_stopped_by_signals(relay, until_end=until_end))

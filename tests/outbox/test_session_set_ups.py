@@ -1,0 +1,242 @@
+"""`send` and the stores with other drivers' row counts, autocommit, scopes and several binds."""
+
+import asyncio
+import sqlite3
+from contextlib import closing, suppress
+
+import flask
+import pytest
+import sqlalchemy as sa
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
+from sqlalchemy.orm import Session, sessionmaker
+
+from ringlog.client import InvalidArgument, Record, RinglogError
+from ringlog.idempotency import idempotent
+from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, SQLAlchemyStore
+from tests.outbox.shop import Account, Base, Shop, outbox
+
+RECORD = Record(topic="orders", offset=1)
+
+
+def accounts(shop):
+    return shop.sql("SELECT id FROM account ORDER BY id")
+
+
+def processed(shop):
+    return len(shop.sql("SELECT id FROM ringlog_processed WHERE expires_ms > 0"))
+
+
+def check_store_on(shop, engine):
+    """New, repeated and expired ids, and a rollback that SQLAlchemy does not know of."""
+    now_ms = [1_000]
+    store = SQLAlchemyStore(
+        sessionmaker(engine), Base.metadata, ttl_ms=10, clock_ms=lambda: now_ms[0]
+    )
+    losing = []
+
+    @idempotent(store)
+    def book(record):
+        store.session.add(Account(id=now_ms[0] + record.offset))
+        store.session.flush()
+        if losing:
+            losing.pop()
+            store.session.connection().connection.rollback()  # as after a deadlock
+
+    for offset in (1, 2, 1):
+        assert book(Record(topic="orders", offset=offset))
+    now_ms[0] += 10
+    losing.append(True)
+    with pytest.raises(RinglogError, match="was rolled back"):
+        book(RECORD)
+    assert [book(RECORD), book(RECORD)] == [True, True]
+    assert accounts(shop) == [1_001, 1_002, 1_011]
+    engine.dispose()
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_store_on_mariadb_without_found_rows(shop):
+    import pymysql
+
+    url = shop.engine.url
+    place = {"host": url.host, "port": url.port, "user": url.username, "database": url.database}
+    engine = sa.create_engine("mysql+pymysql://", creator=lambda: pymysql.connect(**place))
+    check_store_on(shop, engine)
+
+
+def test_store_with_a_driver_that_counts_no_rows(small_shop):
+    class Cursor(sqlite3.Cursor):
+        rowcount = -1
+
+    class Connection(sqlite3.Connection):
+        def cursor(self):
+            return super().cursor(Cursor)
+
+    engine = sa.create_engine(small_shop.url, connect_args={"factory": Connection})
+    check_store_on(small_shop, engine)
+
+
+@pytest.mark.parametrize("how", ["option", "driver"])
+def test_autocommit_is_reported_and_records_no_id_without_the_writes(shop, reported, how):
+    hidden = {"isolation_level": None} if "sqlite" in shop.url else {"autocommit": True}
+    options = {"isolation_level": "AUTOCOMMIT"} if how == "option" else {"connect_args": hidden}
+    engine = sa.create_engine(shop.url, **options)
+    store = SQLAlchemyStore(sessionmaker(engine), Base.metadata)
+    shop.sql("INSERT INTO account VALUES (1, 0)")
+    with pytest.raises(sa.exc.IntegrityError):
+        idempotent(store, name="book")(lambda _: store.session.add(Account(id=1)))(RECORD)
+    assert processed(shop) == 0
+    with engine.begin() as connection:
+        outbox.send(connection, "orders", 1)
+        outbox.send(connection, "orders", 2)
+    of_store, of_send = reported()
+    assert "has autocommit" in of_store
+    assert "published even after a rollback" in of_send
+
+    remedy = engine.execution_options(isolation_level="SERIALIZABLE")
+    with remedy.connect() as connection:
+        outbox.send(connection, "rolled-back", 1)
+    assert (len(reported()), shop.waiting()) == (2, ["orders"] * 2)
+    engine.dispose()
+
+
+@pytest.mark.parametrize("database_url", ["sqlite", "postgresql"], indirect=True)
+def test_autocommit_of_async_drivers(shop, reported):
+    async def send(topic, **options):
+        engine = create_async_engine(shop.async_url, **options)
+        async with engine.begin() as connection:
+            await AsyncOutbox(Base.metadata).send(connection, topic, 1)
+        await engine.dispose()
+
+    asyncio.run(send("right"))
+    asyncio.run(send("wrong", isolation_level="AUTOCOMMIT"))
+    (error,) = reported()
+    assert "'wrong'" in error
+
+
+@pytest.fixture
+def in_flask(small_shop):
+    """Returns an idempotent handler that calls a function in a context of its own."""
+    app = flask.Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = small_shop.url
+    db = SQLAlchemy(app)
+    store = SQLAlchemyStore(db.session, Base.metadata)
+    small_shop.sql("INSERT INTO account VALUES (1, 0)")
+
+    def handler(use):
+        @idempotent(store, name="book")
+        def book(_record):
+            with app.app_context():
+                use(db.session)
+
+        return book
+
+    with app.app_context():
+        yield handler
+        db.engine.dispose()
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        lambda session: session.add(Account(id=2)),
+        lambda session: setattr(session.get(Account, 1), "version", 1),
+        lambda session: session.delete(session.get(Account, 1)),
+    ],
+)
+def test_write_in_a_nested_context_fails_the_call(in_flask, small_shop, write):
+    with pytest.raises(InvalidArgument, match=r"another session.*store\.session"):
+        in_flask(write)(RECORD)
+    assert processed(small_shop) == 0
+
+
+def test_nested_context_may_read(in_flask, small_shop, reported):
+    assert in_flask(lambda session: session.get(Account, 1))(RECORD)
+    assert (processed(small_shop), reported()) == (1, [])
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+def test_child_task_must_commit_its_own_session(shop, reported):
+    engine = create_async_engine(shop.async_url)
+    scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+    store = AsyncSQLAlchemyStore(scoped, Base.metadata)
+
+    async def save(number):
+        try:
+            await scoped.execute(sa.text(f"INSERT INTO account VALUES ({number}, 0)"))
+            if number == 2:
+                await scoped.commit()
+        finally:
+            await scoped.remove()
+
+    @idempotent(store)
+    async def book(record):
+        await asyncio.create_task(save(record.offset))
+
+    async def main():
+        with pytest.raises(InvalidArgument, match="another session"):
+            await book(RECORD)
+        assert await book(Record(topic="orders", offset=2))
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert (accounts(shop), processed(shop)) == ([2], 1)
+    (error,) = reported()
+    assert "a retry repeats those writes" in error
+
+
+def test_failed_flush_that_the_handler_swallows_is_not_a_success(small_shop):
+    small_shop.sql("INSERT INTO account VALUES (1, 0)")
+
+    @idempotent(small_shop.store)
+    def book(_record):
+        small_shop.store.session.add(Account(id=1))
+        with suppress(sa.exc.IntegrityError):
+            small_shop.store.session.flush()
+
+    with pytest.raises(RinglogError, match="was rolled back"):
+        book(RECORD)
+    assert processed(small_shop) == 0
+
+
+@pytest.fixture
+def second(tmp_path):
+    with closing(Shop(f"sqlite:///{tmp_path}/second.db")) as shop:
+        yield shop
+
+
+def test_writes_to_another_bind_are_reported(small_shop, second, reported):
+    sessions = sessionmaker(small_shop.engine, binds={Account: second.engine})
+    with sessions.begin() as session:
+        session.get(Account, 1)
+        outbox.send(session, "orders", "after a read")
+    assert reported() == []
+    with sessions.begin() as session:
+        outbox.send(session, "orders", "before a write")
+        session.add(Account(id=1))
+    store = SQLAlchemyStore(sessions, Base.metadata)
+    idempotent(store, name="book")(lambda _: store.session.add(Account(id=2)))(RECORD)
+    of_send, of_store = reported()
+    assert "second.db" in of_send
+    assert "bind the table ringlog_outbox" in of_send
+    assert "bind the table ringlog_processed" in of_store
+    assert small_shop.waiting() == ["orders"] * 2
+
+
+def test_session_that_reads_from_a_replica(small_shop, second, reported):
+    class Splitting(Session):
+        def get_bind(self, mapper=None, clause=None, **_):
+            return second.engine if isinstance(clause, sa.Select) else small_shop.engine
+
+    store = SQLAlchemyStore(sessionmaker(class_=Splitting), Base.metadata)
+
+    @idempotent(store)
+    def book(_record):
+        store.session.get(Account, 1)
+        store.session.add(Account(id=1))
+        outbox.send(store.session, "invoices", 1)
+
+    assert [book(RECORD), book(RECORD)] == [True, True]
+    assert (accounts(small_shop), processed(small_shop), processed(second)) == ([1], 1, 0)
+    assert reported() == []
