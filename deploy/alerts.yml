@@ -242,7 +242,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Events wait in the outbox of {{ $labels.job }}"
-          description: "The relay's log names the outage, or the refused row and its remedy."
+          description: "The relay's log names the outage, the refused row or the unread schema."
 
       - alert: RinglogOutboxRelayDown
         expr: >
