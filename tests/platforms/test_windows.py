@@ -224,6 +224,18 @@ sys.exit(max(main([name, "--help"]) for name in sys.argv[1:]))
     windows.run(program, *COMMANDS.keys() - SERVER_COMMANDS)
 
 
+def test_the_terminals_layout_and_the_dry_runs_work(windows, broker):
+    program = """
+import sys
+from ringlog.tools.cli import main
+sys.stdout.isatty = lambda: True
+sys.exit(max(main([*line.split(), "-b", sys.argv[1]]) for line in sys.argv[2:]))
+"""
+    lines = ["topic create t", "group reset g t --to latest --create", "topic list", "group list"]
+    lines += ["group describe g", "topic alter t --config retention.ms=1h --dry-run"]
+    windows.run(program, broker.address, *lines)
+
+
 def test_servers_refuse_and_name_the_remedy(windows):
     program = """
 import asyncio, importlib, sys

@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.client import BatchProducer, Consumer
+from ringlog.testing import LocalBroker
 from tests.fixtures.waiting import until
 
 
@@ -114,3 +115,19 @@ def test_a_dry_run_fails_where_the_command_would(shop, broker, piped):
             real = piped(*line.split(), "-b", broker.address)
             assert real.code, line
             assert (dry.code, dry.out) == (real.code, ""), line
+
+
+def test_counts_that_the_user_may_not_see_are_not_reported_as_zero(piped, tmp_path):
+    assert piped("keys", "init", tmp_path).code == 0
+    keys = {"broker_key": str(tmp_path / "broker.key"), "credentials": str(tmp_path / "admin.key")}
+    with LocalBroker(**keys) as secured:
+        secured.create_topic("orders")
+        as_admin = ("-b", secured.address, "--credentials", keys["credentials"])
+        assert (
+            piped("group", "reset", "g", "orders", "--to", "latest", "--create", *as_admin).code
+            == 0
+        )
+        as_anna = ("-b", secured.address, "--credentials", secured.add_user("anna", topic="orders"))
+        caveat = "groups and dead letters that you may not see are not counted\n"
+        assert caveat in piped("topic", "delete", "orders", "--dry-run", *as_anna).out
+        assert caveat not in piped("topic", "delete", "orders", "--dry-run", *as_admin).out

@@ -24,8 +24,7 @@ def screen(broker):
     def run(line):
         shown = in_terminal(*line.split(), "-b", broker.address)
         assert shown.code == 0, shown.text
-        too_wide = [one for one in shown.lines if cell_len(one) > 80]
-        assert [one for one in too_wide if not one.startswith("showing the oldest")] == []
+        assert [one for one in shown.lines if cell_len(one) > 80] == []
         return shown
 
     return run

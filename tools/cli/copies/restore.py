@@ -21,7 +21,7 @@ from ringlog.tools.cli.copies.backup_requests import client_config
 from ringlog.tools.cli.copies.new_readers import warnings_about_readers
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, context_option, json_option, parse_settings
-from ringlog.tools.cli.output import counted, print_json, print_table, say
+from ringlog.tools.cli.output import counted, print_json, print_table, say, say_paragraph
 from ringlog.tools.launch.repeated_options import LastOne
 
 _REUSED_OFFSETS = (
@@ -191,7 +191,9 @@ def _last_line(restore: Restore, *, dry_run: bool) -> str:
 def _print_plan(selection: Selection, restore: Restore, *, as_json: bool) -> None:
     checkpoint = selection.checkpoint
     when = time_of(checkpoint.time_ms)
-    say(f"cluster {selection.archive.cluster_id}, checkpoint {checkpoint.number}, from {when}")
+    say_paragraph(
+        f"cluster {selection.archive.cluster_id}, checkpoint {checkpoint.number}, from {when}"
+    )
     if as_json:  # standard output is for the result
         for one in restore.plan():
             say(f"{one.topic}: at most {one.offsets:,} records, complete up to {one.up_to}")
