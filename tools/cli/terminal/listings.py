@@ -66,7 +66,7 @@ def print_groups(groups: Sequence[GroupListing], servers: str | None) -> None:
     ]
     layout.print_table(("group", "state", "mode", "members", "lag", "dead letters", "topics"), rows)
     if any(_UNKNOWN in row for row in rows):
-        say("? is a count that is unavailable, or that you may not see; see ringlog group describe")
+        say("? is a count that is unavailable; see ringlog group describe GROUP")
 
 
 def _pending(admin: Admin, group_id: str, owners: dict[str, Owner]) -> int:
