@@ -22,7 +22,7 @@ def outbox_alias(given: str | None = None) -> str:
     """Return the alias that was given, or else that of the setting."""
     if given and not is_default(given):
         return given
-    return getattr(settings, SETTING, None) or db.DEFAULT_DB_ALIAS
+    return str(getattr(settings, SETTING, None) or db.DEFAULT_DB_ALIAS)
 
 
 def is_in_atomic_block(connection: Any) -> bool:  # noqa: ANN401 Django has no types
