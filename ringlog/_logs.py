@@ -8,16 +8,27 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 
-_held: ContextVar[list[logging.LogRecord] | None] = ContextVar("held_errors", default=None)
+
+@dataclass
+class _Held:
+    """The entries of one `holding_errors` block."""
+
+    records: list[logging.LogRecord] = field(default_factory=list)
+    is_open: bool = True
+    """A callback or task that the block schedules has a copy of its context, and runs after it."""
+
+
+_held: ContextVar[_Held | None] = ContextVar("held_errors", default=None)
 
 
 def contain_errors(logger: logging.Logger) -> logging.Logger:
     """Make one of ringlog's loggers print its handlers' exceptions instead of raising them."""
 
     def handle(record: logging.LogRecord) -> None:
-        if record.levelno >= logging.ERROR and (held := _held.get()) is not None:
-            held.append(record)
+        if record.levelno >= logging.ERROR and (held := _held.get()) is not None and held.is_open:
+            held.records.append(record)
             return
         try:
             type(logger).handle(logger, record)
@@ -31,15 +42,16 @@ def contain_errors(logger: logging.Logger) -> logging.Logger:
 @contextmanager
 def holding_errors() -> Iterator[list[logging.LogRecord]]:
     """Collect the block's entries of level ERROR, which the caller must write unless it raises."""
-    held: list[logging.LogRecord] = []
+    held = _Held()
     token = _held.set(held)
     try:
         try:
-            yield held
+            yield held.records
         finally:
+            held.is_open = False
             _held.reset(token)
     except BaseException:
-        write(held)
+        write(held.records)
         raise
 
 

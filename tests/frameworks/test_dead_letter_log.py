@@ -246,3 +246,23 @@ def test_a_handler_of_errors_may_need_the_event_loop(broker):
     with handling_errors(lambda _: loops.append(asyncio.get_running_loop())):
         fail_in_asyncio(broker, lambda: asyncio.sleep(0))
     assert len(loops) == 1
+
+
+def test_an_error_of_a_callback_that_a_failure_has_scheduled_is_logged(broker):
+    messages = []
+
+    def emit(entry):
+        # The consumer's own I/O is scheduled like this, with a copy of the worker's context.
+        if entry.levelno == logging.WARNING and not messages:
+            error = logging.getLogger("ringlog.client").error
+            asyncio.get_running_loop().call_soon(error, "the client failed")
+        messages.append(entry.getMessage())
+
+    async def main():
+        async with AsyncConsumer("t", bootstrap_servers=broker.address, group_id="g") as consumer:
+            await consumer.run(raising(RejectRecord("no total")), until_end=True)
+
+    make_topic(broker.address, "t", records=1)
+    with handling_errors(emit, logging.WARNING):
+        asyncio.run(main())
+    assert "the client failed" in messages
