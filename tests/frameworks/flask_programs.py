@@ -2,7 +2,9 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from contextvars import copy_context
 
 import psycopg
 import sqlalchemy as sa
@@ -80,6 +82,44 @@ def flask_commit_each_in_threads():
 @program
 def flask_read_after_each_commit():
     run(commit_each(db.session, then=read))
+
+
+@program
+def flask_read_with_a_cte_after_each_commit():
+    statement = sa.text("WITH counted AS (SELECT count(*) FROM item) SELECT * FROM counted")
+    run(commit_each(db.session, then=lambda: db.session.execute(statement)))
+
+
+@program
+def flask_cte_that_writes_then_commit_after_run():
+    insert = sa.text("WITH new AS (INSERT INTO item VALUES (:n) RETURNING n) SELECT n FROM new")
+    commit_after_run(db.session, lambda n: db.session.scalar(insert, {"n": n}))
+
+
+@program
+def flask_handler_runs_an_event_loop():
+    async def enrich():
+        read()
+
+    def handle(record):
+        asyncio.run(enrich())
+        commit_each(db.session)(record)
+
+    run(handle)
+
+
+@program
+def flask_failed_statement_in_a_shared_session():
+    session = db.session
+
+    def divide(record):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(copy_context().run, read).result()
+        session.execute(sa.text(f"SELECT 1 / {record.offset}"))
+        session.add(Item(n=record.offset))
+        session.commit()
+
+    run(divide)
 
 
 @program
