@@ -5,6 +5,7 @@ after the other, so a crash can come between them. A bind that is only read, suc
 not matter. A session does not say where it has written, so its statements are observed.
 """
 
+from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, event
@@ -23,13 +24,15 @@ _MYSQL_IN_TRANSACTION = 1
 _LIBPQ_IDLE = 0
 
 
+@dataclass
 class Writes:
     """The connections on which a session's transaction has written."""
 
-    def __init__(self) -> None:
-        self.has_any = False
-        self.of_application: WeakSet[Connection] = WeakSet()
-        self.of_outbox: WeakSet[Connection] = WeakSet()
+    has_any: bool = False
+    needs_commit: bool = False
+    """False while autocommit has stored every write."""
+    of_application: WeakSet[Connection] = field(default_factory=WeakSet)
+    of_outbox: WeakSet[Connection] = field(default_factory=WeakSet)
 
 
 _of_transaction: WeakKeyDictionary[SessionTransaction, Writes] = WeakKeyDictionary()
@@ -42,16 +45,24 @@ def writes_of(transaction: SessionTransaction) -> Writes:
 
 
 @event.listens_for(Session, "after_begin")
-def _observe(_session: Session, transaction: SessionTransaction, connection: Connection) -> None:
-    if transaction.parent is None:
+def _observe(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    # A listener slows down each statement, and most sessions have one bind and no watcher.
+    if transaction.parent is None and (transaction in _of_transaction or _may_split(session)):
         if connection not in _of_connection:  # a session may be bound to a lasting connection
             event.listen(connection, "after_cursor_execute", _note_statement)
         _of_connection[connection] = writes_of(transaction)
 
 
+def _may_split(session: Session) -> bool:
+    """Return True unless the session sends all its statements to one bind."""
+    binds = session.binds if hasattr(session, "binds") else vars(session).get("_Session__binds")
+    return bool(binds) or getattr(session.get_bind, "__func__", None) is not Session.get_bind
+
+
 def _note_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
     if is_write(statement) and (writes := _of_connection.get(connection)) is not None:
         writes.has_any = True
+        writes.needs_commit = writes.needs_commit or not commits_at_once(connection)
         is_row = f"{ROWS_TABLE} (uuid," in statement
         (writes.of_outbox if is_row else writes.of_application).add(connection)
 

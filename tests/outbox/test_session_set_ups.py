@@ -116,19 +116,23 @@ def test_autocommit_of_async_drivers(shop, reported):
 
 
 @pytest.fixture
-def in_flask(small_shop):
-    """Returns an idempotent handler that calls a function in a context of its own."""
+def in_flask(small_shop, request):
+    """Returns an idempotent handler that calls `use` in a context of its own, and then `after`."""
     app = flask.Flask("shop")
     app.config["SQLALCHEMY_DATABASE_URI"] = small_shop.url
+    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = getattr(request, "param", {})
     db = SQLAlchemy(app)
     store = SQLAlchemyStore(db.session, Base.metadata)
     small_shop.sql("INSERT INTO account VALUES (1, 0)")
 
-    def handler(use):
+    def handler(use, after=lambda *_: None):
         @idempotent(store, name="book")
         def book(_record):
+            held = db.session.get(Account, 1)
             with app.app_context():
-                use(db.session)
+                result = use(db.session)
+            after(db.session, result)
+            return held is not None
 
         return book
 
@@ -137,12 +141,22 @@ def in_flask(small_shop):
         db.engine.dispose()
 
 
+def load(session):
+    return session.get(Account, 1)
+
+
+def change(session):
+    (account := load(session)).version = 5
+    return account
+
+
 @pytest.mark.parametrize(
     "write",
     [
         lambda session: session.add(Account(id=2)),
         lambda session: setattr(session.get(Account, 1), "version", 1),
         lambda session: session.delete(session.get(Account, 1)),
+        change,
     ],
 )
 def test_write_in_a_nested_context_fails_the_call(in_flask, small_shop, write):
@@ -154,6 +168,106 @@ def test_write_in_a_nested_context_fails_the_call(in_flask, small_shop, write):
 def test_nested_context_may_read(in_flask, small_shop, reported):
     assert in_flask(lambda session: session.get(Account, 1))(RECORD)
     assert (processed(small_shop), reported()) == (1, [])
+
+
+def change_and_merge(session, account):
+    account.version = 5
+    session.merge(account)
+
+
+def add_in_place_of_own(session, account):
+    session.expunge_all()
+    session.add(account)
+
+
+@pytest.mark.parametrize(
+    ("use", "after", "version"),
+    [
+        (load, change_and_merge, 5),
+        (change, lambda session, account: session.merge(account), 5),
+        (change, add_in_place_of_own, 5),
+        (load, lambda _, account: setattr(account, "version", 5), 0),
+        (lambda session: setattr(load(session), "version", 0), lambda *_: None, 0),
+    ],
+)
+def test_object_of_a_nested_context_that_loses_no_write(
+    in_flask, small_shop, reported, use, after, version
+):
+    assert in_flask(use, after)(RECORD)
+    assert small_shop.sql("SELECT version FROM account") == [version]
+    assert (processed(small_shop), reported()) == (1, [])
+
+
+def test_nested_context_may_roll_back(in_flask, small_shop):
+    assert in_flask(lambda session: change(session) and session.rollback())(RECORD)
+    assert processed(small_shop) == 1
+
+
+@pytest.mark.parametrize("in_flask", [{"isolation_level": "AUTOCOMMIT"}], indirect=True)
+def test_nested_context_with_autocommit_needs_no_commit(in_flask, small_shop):
+    assert in_flask(lambda session: session.execute(sa.insert(Account).values(id=2)))(RECORD)
+    assert (accounts(small_shop), processed(small_shop)) == ([1, 2], 1)
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+def test_rollback_and_running_task_are_reported_and_fail_no_call(shop, reported):
+    engine = create_async_engine(shop.async_url)
+    scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+    store = AsyncSQLAlchemyStore(scoped, Base.metadata)
+    has_written = asyncio.Event()
+    has_returned = asyncio.Event()
+    tasks = []
+
+    async def save():
+        await scoped.execute(sa.insert(Account).values(id=1))
+        await scoped.rollback()
+        await scoped.execute(sa.insert(Account).values(id=2))
+        has_written.set()
+        await has_returned.wait()
+        await scoped.commit()
+        await scoped.remove()
+
+    @idempotent(store)
+    async def book(_record):
+        tasks.append(asyncio.create_task(save()))
+        await has_written.wait()
+
+    async def main():
+        assert await book(RECORD)
+        has_returned.set()
+        await tasks[0]
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert (accounts(shop), processed(shop)) == ([2], 1)
+    of_rollback, of_task = reported()
+    assert "was rolled back" in of_rollback
+    assert "can be lost" in of_task
+
+
+def test_finished_task_that_leaves_its_session_open_fails_the_call(small_shop):
+    engine = create_async_engine(small_shop.async_url)
+    scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+
+    async def save():
+        scoped.add(Account(id=1))
+
+    @idempotent(AsyncSQLAlchemyStore(scoped, Base.metadata))
+    async def book(_record):
+        await asyncio.create_task(save())
+
+    async def main():
+        with pytest.raises(InvalidArgument, match="another session"):
+            await book(RECORD)
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert processed(small_shop) == 0
+
+
+def test_session_with_one_bind_gets_no_listener_for_its_statements(small_shop):
+    with small_shop.sessions() as session:
+        assert not session.connection().dispatch.after_cursor_execute
 
 
 @pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
