@@ -167,6 +167,18 @@ def test_event_has_the_generated_id_of_its_object(small_shop):
     assert small_shop.sql("SELECT record_value FROM ringlog_outbox") == [b"1"]
 
 
+def test_serializer_sees_a_column_that_the_flush_has_computed(small_shop):
+    with small_shop.sessions.begin() as session:
+        session.add(account := Account(id=1, version=sa.literal(3) + 4))
+        outbox.send(session, "orders", account, value_serializer=version_in_dict)
+    assert small_shop.sql("SELECT record_value FROM ringlog_outbox") == [b"7"]
+
+
+def version_in_dict(account):
+    """Like pydantic, this does not load an attribute that has expired."""
+    return b"%d" % vars(account)["version"]
+
+
 def test_row_has_the_context_of_the_current_span(small_shop, local):
     span = trace.NonRecordingSpan(trace.SpanContext(trace_id=7, span_id=9, is_remote=False))
     with trace.use_span(span):
