@@ -10,10 +10,11 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, transaction
 
 from ringlog._outbox.database import Result
-from ringlog._outbox.problems import report
+from ringlog._outbox.problems import log, report
 from ringlog._outbox.processed_ids import DatabaseStore, no_wait
 from ringlog._outbox.sql import is_write
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.frameworks.django import _on_connect
 from ringlog.client.network.engine import wall_ms
 from ringlog.django.database import FROM_SETTING, SETTING, outbox_alias
 from ringlog.idempotency import DEFAULT_TTL_MS
@@ -38,6 +39,7 @@ class DjangoStore(DatabaseStore):
         """
         super().__init__(ttl_ms, clock_ms)
         self._given_alias = using
+        self._has_warned = False
 
     @property
     def _using(self) -> str:
@@ -55,7 +57,7 @@ class DjangoStore(DatabaseStore):
         connection = connections[self._using]
         token = _is_kept.set(False)
         try:
-            with _transaction(connection), self._watching_other_databases():
+            with self._transaction(connection), self._watching_other_databases():
                 try:
                     yield no_wait()
                 except Error as error:
@@ -72,12 +74,32 @@ class DjangoStore(DatabaseStore):
             _is_kept.reset(token)
 
     @contextmanager
+    def _transaction(self, connection: Any) -> Iterator[None]:  # noqa: ANN401 Django has no types
+        """Like `atomic`, which commits nothing with `AUTOCOMMIT: False`.
+
+        In a worker of `run`, the ack follows the handler's return, so the store commits. Any other
+        caller may still roll back, and commits by itself. A failure undoes only the call's writes.
+        """
+        is_manual = not (connection.settings_dict["AUTOCOMMIT"] or connection.in_atomic_block)
+        is_in_worker = _on_connect.get(None) is not None
+        if is_manual and not is_in_worker and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "AUTOCOMMIT is False, so DjangoStore leaves the commit to its caller; call "
+                "transaction.commit() before you ack a record (logged once)"
+            )
+        with transaction.atomic(connection.alias):
+            yield
+        if is_manual and is_in_worker:
+            connection.commit()
+
+    @contextmanager
     def _watching_other_databases(self) -> Iterator[None]:
         with ExitStack() as stack:
             for alias in connections:
                 if alias != self._using:
                     with suppress(ImproperlyConfigured):  # an unused alias may lack its driver
-                        stack.enter_context(connections[alias].execute_wrapper(self._note))
+                        stack.enter_context(_wrapped(connections[alias], self._note))
             yield
 
     def _note(self, execute: Callable[..., object], statement: object, *others: Any) -> object:  # noqa: ANN401 Django has no types
@@ -103,24 +125,10 @@ class DjangoStore(DatabaseStore):
 
 
 @contextmanager
-def _transaction(connection: Any) -> Iterator[None]:  # noqa: ANN401 Django has no types
-    """Like `atomic`, but also commit with `AUTOCOMMIT: False`, where `atomic` commits nothing.
-
-    A transaction that the caller has begun, with `atomic` or `set_autocommit`, stays the caller's.
-    """
-    if connection.settings_dict["AUTOCOMMIT"] or connection.in_atomic_block:
-        with transaction.atomic(connection.alias):
-            yield
-        return
-    connection.commit()  # so that this call's rollback cannot discard earlier writes
+def _wrapped(connection: Any, wrapper: Callable[..., object]) -> Iterator[None]:  # noqa: ANN401 Django has no types
+    """Like `execute_wrapper`, which would remove a wrapper that `connection_created` has added."""
+    connection.execute_wrappers.append(wrapper)
     try:
-        with transaction.atomic(connection.alias, savepoint=False):
-            yield
-    except BaseException:
-        with suppress(Error):
-            connection.rollback()
-        raise
-    if connection.needs_rollback:
-        connection.rollback()
-    else:
-        connection.commit()
+        yield
+    finally:
+        connection.execute_wrappers.remove(wrapper)

@@ -143,10 +143,11 @@ from django.core import checks
 from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.test import SimpleTestCase, override_settings
-from ringlog.client import Record
+from ringlog.client import Consumer, Record
 from ringlog.django import DjangoStore, outbox
 from ringlog.django.models import OutboxRow
 from ringlog.idempotency import idempotent
+from ringlog.testing import LocalBroker
 
 case = SimpleTestCase()
 for alias in connections:
@@ -176,6 +177,12 @@ with override_settings(RINGLOG_OUTBOX_DATABASE="missing"):
     assert [one.id for one in checks.run_checks()] == ["ringlog.E001"]
 assert [OutboxRow.objects.using(alias).count() for alias in connections] == [1, 1]
 
+# As a receiver of `connection_created` does, when a handler first uses another database.
+own = lambda execute, *others: execute(*others)
+wrappers = connections["orders"].execute_wrappers
+idempotent(DjangoStore(), name="wrap")(lambda _: wrappers.append(own))(Record(topic="first"))
+assert wrappers == [own]
+
 connection.close()
 connection.settings_dict["AUTOCOMMIT"] = False
 if connection.vendor == "mysql":
@@ -186,10 +193,28 @@ def manual(record):
     Group.objects.create(name=record.topic)
     return record.topic != "failed"
 
-results = [manual(Record(topic=topic)) for topic in ("one", "failed", "one", "two")]
-assert results == [True, False, True, True]
+def stored():
+    connection.close()
+    return sorted(Group.objects.values_list("name", flat=True))
+
+Group.objects.create(name="of the caller")
+with case.assertLogs("ringlog.outbox", "WARNING"):
+    assert manual(Record(topic="in a batch"))
+transaction.rollback()
+assert stored() == []
 connection.close()
-assert sorted(Group.objects.values_list("name", flat=True)) == ["one", "two"]
+
+results = []
+def handle(record):
+    results.append(manual(Record(topic=record.value.decode())))
+
+with LocalBroker() as broker:
+    broker.create_topic("names")
+    broker.produce("names", "one", "failed", "one", "two")
+    with Consumer("names", group_id="g", bootstrap_servers=broker.address) as consumer:
+        consumer.run(handle, until_end=True)
+assert results == [True, False, True, True]
+assert stored() == ["one", "two"]
 """
 
 
@@ -202,6 +227,7 @@ def test_second_database_and_manual_transactions(manage, tmp_path):
         assert program.exit_code() == 0, program.log
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
 def test_relay_command_leaves_a_silent_connection(manage, shop, local, postgres, tmp_path):
     with closing(FailingAddress(postgres.port)) as proxy:
