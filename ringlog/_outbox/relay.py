@@ -125,8 +125,8 @@ class Relay:
 
         Raises:
             RinglogError: Another relay has taken over, or the settings or rights are wrong. With
-                `until_end`, also if rows are left because of a refusal or a stop, or are in a
-                schema that no relay reads.
+                `until_end`, also if rows are left because of a refusal or a stop, or if this
+                outbox was never used and rows are in a schema that no relay reads.
         """
         if until_end and self._is_redundant:
             raise InvalidArgument(
@@ -140,7 +140,8 @@ class Relay:
             raise RinglogError("the relay was stopped before the end", hint="run it again")
         for hold in self.holds.values():
             raise hold.report
-        if self.other_schemas.is_failure:
+        # If this outbox is in use, the other schema may be a backup, or its relay may run next.
+        if self.other_schemas.is_failure and self._last is None:
             raise self.other_schemas.error()
 
     def _loop(self, *, until_end: bool) -> bool:
@@ -291,7 +292,14 @@ class Relay:
             self._has_producer = True
         with self._producer.transaction():
             pass  # it begins only when the last transaction of this id has been decided
-        if (last := self._read_position()) is not None:
+        last = self._read_position()
+        if last != self._last:
+            # The cluster may have gone back, after a restore or a failover. If the database has
+            # too, it has the only copy of the rows that this relay remembers as sent.
+            self._deleted = {}
+            self._deleted_before = {}
+            self._last = last
+        if last is not None:
             self._delete(last)
         self._is_settled = True
         if not self._has_taken_over:
@@ -323,17 +331,23 @@ class Relay:
         Later rows wait too. So a lagging replica never has more than the batch that the position
         lists, and the next relay recognizes that batch as well.
         """
-        again = [
-            row
-            for row in rows
-            if row.uuid in (self._deleted.get(row.id), self._deleted_before.get(row.id))
-        ]
-        if again:
+        if not self._deleted_among(rows):
+            return
+        self._is_settled = False
+        self._settle()  # to make sure that the cluster still has them
+        if again := self._deleted_among(rows):
             self._table.delete([row.id for row in again], [row.uuid for row in again])
             raise DatabaseFailed(
                 f"it still returns row {again[0].id}, which was sent and deleted (connect the "
                 "relay to the primary, and let no trigger or row security policy keep the rows)"
             )
+
+    def _deleted_among(self, rows: list[Row]) -> list[Row]:
+        return [
+            row
+            for row in rows
+            if row.uuid in (self._deleted.get(row.id), self._deleted_before.get(row.id))
+        ]
 
     # -- Sending --
 

@@ -54,9 +54,11 @@ class OtherSchemas(NamedTuple):
 
     def error(self) -> RinglogError:
         """Return the report of the unread schemas."""
+        hint = f"run a relay for each schema, such as with --schema {quote(self.unread[0])}"
+        if self.is_failure:
+            hint += "; if this relay is only for the public schema, pass --schema public"
         return RinglogError(
-            f"no relay reads the rows of {ROWS_TABLE} in {named(self.unread)}",
-            hint=f"run a relay for each schema, such as with --schema {quote(self.unread[0])}",
+            f"no relay reads the rows of {ROWS_TABLE} in {named(self.unread)}", hint=hint
         )
 
 

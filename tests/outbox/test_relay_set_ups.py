@@ -2,6 +2,7 @@
 
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 import pytest
@@ -10,7 +11,7 @@ import sqlalchemy as sa
 from ringlog._outbox import database as deadlines
 from ringlog._outbox.database import DatabaseFailed
 from ringlog._outbox.relay import Relay
-from ringlog.client import InvalidArgument, Record, RinglogError
+from ringlog.client import BatchProducer, InvalidArgument, Record, RinglogError
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import Outbox, SQLAlchemyStore
 from ringlog.sqlalchemy.database import EngineDatabase, UrlDatabase
@@ -46,9 +47,13 @@ def add_tenant(shop, name):
 def test_rows_of_other_schemas_are_reported_until_each_has_a_relay(shop, local, reported):
     add_tenant(shop, 'North "1"')
     south = add_tenant(shop, "south")
-    shop.send("orders", "public")
     with pytest.raises(RinglogError, match=r"""schemas 'North "1"', 'south'.*--schema"""):
         shop.drain(local.address)
+    shop.drain(local.address, schema="public")
+    shop.send("orders", "public")
+    shop.drain(local.address)  # an outbox that is in use goes on working, also without rows
+    shop.drain(local.address)
+    assert "'south'" in reported()[-1]
     shop.drain(local.address, "north", schema='North "1"')
     assert "in schema 'south'" in reported()[-1]
     with closing(EngineDatabase(south)) as database:
@@ -110,6 +115,28 @@ def test_deleted_row_that_is_still_read_is_not_sent_again(small_shop, local, tmp
     small_shop.sql("DROP TRIGGER keep")
     small_shop.drain(local.address, None)
     assert values(local) == ["1", "2"]
+
+
+def test_row_that_the_cluster_has_lost_too_is_sent_again(small_shop, local):
+    """After a site's failover, both the database and the cluster may lack their last changes."""
+    small_shop.send("orders", 1)
+    small_shop.drain(local.address)
+    (position,) = local.records("ringlog-outbox.shop")
+    small_shop.send("orders", 2)
+    small_shop.sql("CREATE TABLE backup AS SELECT * FROM ringlog_outbox")
+    with closing(UrlDatabase(small_shop.url)) as database, ThreadPoolExecutor() as threads:
+        relay = Relay(database, "shop", bootstrap_servers=local.address)
+        running = threads.submit(relay.run)
+        try:
+            until(lambda: not small_shop.waiting())
+            with BatchProducer(local.address) as producer:
+                producer.send(position.topic, position.value, position.key)
+            small_shop.sql("INSERT INTO ringlog_outbox SELECT * FROM backup")
+            until(lambda: not small_shop.waiting())
+        finally:
+            relay.is_stopping = True
+        running.result()
+    assert values(local) == ["1", "2", "2"]
 
 
 @on_postgresql
