@@ -200,6 +200,7 @@ def test_each_commit_is_stored_once_in_order_and_takes_effect_once(postgres, tmp
     assert stored == committed
 
 
+@pytest.mark.long
 @seeds(0)
 def test_the_same_holds_with_two_relays(postgres, tmp_path, seed):
     faults = [one for one in random.Random(seed).sample(FAULTS, len(FAULTS)) if one != "overlap"]
