@@ -1,6 +1,8 @@
 """`ringlog worker --reopen-lifespan`, and the exit codes of `--until-end`."""
 
 import signal
+from contextlib import closing
+from http.client import HTTPConnection
 
 import pytest
 
@@ -39,6 +41,12 @@ async def connect_async():
     async with asyncio.TaskGroup():
         for _ in connect():
             yield
+
+def connect_strictly():
+    if server() == "down":
+        note("events", "refused")
+        raise ValueError("the server's address is unknown")
+    yield from connect()
 
 def store(number: int):
     if number < 0:
@@ -100,6 +108,45 @@ def test_a_paused_worker_replaces_its_dead_connection(database, words):
     assert database.dead_letters() == 0
 
 
+def test_no_record_is_blamed_for_a_lifespan_that_cannot_open(database):
+    options = ("--lifespan", "shop:connect_strictly", "--max-attempts", "2")
+    with database.worker("store", *options, *REOPENS):
+        until(lambda: database.lines("done"))
+        set_server(database, "down")
+        send(database, 1)
+        until(lambda: database.lines("events").count("refused") >= 4)
+        set_server(database, "second")
+        until(lambda: "1" in database.lines("done"))
+    assert database.dead_letters() == 0
+
+
+def test_the_health_check_names_a_long_pause_and_still_passes(database):
+    with (database.folder / "shop.py").open("a") as module:
+        module.write("from ringlog.client.group.failures import pause\npause.LONG_PAUSE_MS = 200\n")
+    options = ("--lifespan", "shop:connect", "--metrics-listen", "127.0.0.1:0")
+    with database.worker("store", *options, "--retry-backoff", "0.06") as process:
+        port = int(logged(process, r":(\d+)/metrics")[1])
+
+        def get(path):
+            with closing(HTTPConnection("127.0.0.1", port)) as connection:
+                connection.request("GET", path)
+                response = connection.getresponse()
+                return response.status, response.read().decode()
+
+        until(lambda: database.lines("done"))
+        assert get("/healthz") == (200, "ok\n")
+        set_server(database, "second")
+        send(database, *range(1, 20))
+        until(lambda: "--reopen-lifespan" in get("/healthz")[1])
+        status, text = get("/healthz")
+        assert status == 200
+        assert text.startswith("ok\nwaiting: ")
+        assert "the connection is closed" not in text
+        assert get("/readyz") == (200, "ok\n")
+        set_server(database, "first")
+        until(lambda: get("/healthz") == (200, "ok\n"))
+
+
 def test_the_lifespan_stays_open_while_a_call_is_running(database):
     (database.folder / "hold").touch()
     options = ("--lifespan", "shop:connect", "--concurrency", "3", "--max-processing", "4")
@@ -151,3 +198,13 @@ def test_a_job_that_is_stopped_exits_with_the_signals_code(shop, words, number):
         until(lambda: shop.lines("started"))
         process.send_signal(number)
         assert process.wait(WAIT_TIMEOUT_S) == 128 + number
+
+
+@pytest.mark.long
+def test_a_job_that_is_stopped_during_its_restart_exits_with_the_signals_code(shop):
+    with (shop.folder / "shop.py").open("a") as module:
+        module.write("import signal\ndef stops():\n    yield\n    signal.raise_signal(15)\n")
+    shop.send({"total": 3600})
+    options = ("--until-end", "--max-processing=1", "--max-attempts=20", "--lifespan=shop:stops")
+    with shop.worker("sleeps", *options) as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 128 + signal.SIGTERM

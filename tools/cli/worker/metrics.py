@@ -7,7 +7,8 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from ringlog.broker.config.endpoint import Endpoint
-from ringlog.broker.metrics.listener import MetricsListener
+from ringlog.broker.metrics.listener import MetricsListener, _Page
+from ringlog.client.group.failures.pause import LONG_PAUSE_NOTE
 from ringlog.tools.cli.worker.running import Worker, log
 
 _PREFIX = "ringlog_worker_"
@@ -42,16 +43,33 @@ class _WorkerCollector(Collector):
         yield health
 
 
+class _WorkerListener(MetricsListener):
+    def __init__(self, worker: Worker, endpoint: Endpoint) -> None:
+        self._worker = worker  # first, because the base class starts to serve
+        super().__init__(endpoint, lambda call: call(), self._worker_state)
+
+    def _worker_state(self) -> str:
+        if self._worker.watchdog.problem:
+            return "stuck"
+        return "serving" if self._worker.consumer else "starting"
+
+    def page(self, path: str, accept: str) -> _Page:
+        """Add a line to `/healthz` during a long pause.
+
+        The check still passes, because restarts would not help while the dependency is down. The
+        line omits the function's error, which may quote a record, since anyone can read this page.
+        """
+        page = super().page(path, accept)
+        consumer = self._worker.consumer
+        if path == "/healthz" and consumer and LONG_PAUSE_NOTE in consumer.health().why:
+            return page._replace(body=page.body + f"waiting: {LONG_PAUSE_NOTE}\n".encode())
+        return page
+
+
 @contextmanager
 def serving_metrics(worker: Worker, endpoint: Endpoint) -> Iterator[None]:
     """Serve `/metrics`, `/healthz` and `/readyz`. A worker is ready once it has joined."""
-
-    def state() -> str:
-        if worker.watchdog.problem:
-            return "stuck"
-        return "serving" if worker.consumer else "starting"
-
-    listener = MetricsListener(endpoint, lambda call: call(), state)
+    listener = _WorkerListener(worker, endpoint)
     with closing(listener):
         listener.export(_WorkerCollector(worker))
         log.info("serving metrics on http://%s/metrics", listener.endpoint)
