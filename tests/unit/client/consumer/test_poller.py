@@ -1,5 +1,6 @@
 """Taking records, waiting for them and reporting events."""
 
+import asyncio
 import logging
 import sys
 import threading
@@ -53,16 +54,33 @@ def test_buffered_records_return_at_once_and_a_timeout_returns_none() -> None:
     assert world.poll() == []
 
 
-def test_group_learns_how_long_an_empty_poll_waited() -> None:
-    world = PollerWorld()
+def mock_group(world):
     group = world.poller.group = create_autospec(GroupAgent, instance=True)
     group.has_events = group.is_idle = False
     failures = SimpleNamespace(is_paused=False, limit_take=lambda most: most)
     group.core = SimpleNamespace(failures=failures)
+    return group
+
+
+def test_group_learns_how_long_an_empty_poll_waited() -> None:
+    world = PollerWorld()
+    group = mock_group(world)
     assert world.poll()
     group.waited.assert_not_called()
     assert world.poll(wait_ms=200) == []
     assert 0 < group.waited.call_args.args[0] < FAR_S * 1_000
+
+
+@pytest.mark.parametrize("interruption", [asyncio.CancelledError, KeyboardInterrupt])
+def test_group_learns_of_a_wait_that_is_interrupted(interruption) -> None:
+    world = PollerWorld()
+    group = mock_group(world)
+    assert world.poll()
+    call = world.poller.poll(500, monotonic_ms() + FAR_S * 1_000)
+    next(call)
+    with pytest.raises(interruption):
+        call.throw(interruption())
+    group.waited.assert_called_once()
 
 
 def test_retries_go_first_without_starving_other_records() -> None:
