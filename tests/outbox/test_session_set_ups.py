@@ -64,6 +64,14 @@ def test_store_on_mariadb_without_found_rows(shop):
     engine = sa.create_engine("mysql+pymysql://", creator=lambda: pymysql.connect(**place))
     check_store_on(shop, engine)
 
+    # With autocommit, a failed call leaves its claim behind, and the retry must renew that claim.
+    engine = engine.execution_options(isolation_level="AUTOCOMMIT")
+    results = [False, False, True]
+    store = SQLAlchemyStore(sessionmaker(engine), Base.metadata)
+    book = idempotent(store, name="retried")(lambda _: results.pop(0))
+    assert [book(RECORD) for _ in range(4)] == [False, False, True, True]
+    engine.dispose()
+
 
 def test_store_with_a_driver_that_counts_no_rows(small_shop):
     class Cursor(sqlite3.Cursor):
