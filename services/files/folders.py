@@ -16,6 +16,7 @@ import msgspec
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.tables.cell_types import typed
+from ringlog.services.files.formats.archives import is_avro_file
 
 ROTATION_SUFFIX = re.compile(r"[._-][0-9][0-9._:T-]*$")
 _NULL = "__HIVE_DEFAULT_PARTITION__"
@@ -83,7 +84,11 @@ def files_in(
     A field has the type that the user gave in `types`, or else that of a job's `earlier` runs.
     """
     paths = list(_walk(folder, ()))
-    _check_kinds(paths, _TABLE_SUFFIXES | {".avro"} if reads_avro else _TABLE_SUFFIXES)
+    # The suffix alone does not make a table: a file of lines with that name is sent as lines.
+    has_avro = reads_avro and any(
+        is_avro_file(path) for path in paths if data_suffix(path.name) == ".avro"
+    )
+    _check_kinds(paths, _TABLE_SUFFIXES | {".avro"} if has_avro else _TABLE_SUFFIXES)
     texts = [texts_of(path.relative_to(folder)) for path in paths]
     fields = {
         name: _typed_values(

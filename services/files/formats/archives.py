@@ -5,10 +5,11 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator
 from itertools import chain
+from pathlib import Path
 from typing import Protocol
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.services.files.formats.lines import CHUNK_BYTES
+from ringlog.services.files.formats.lines import CHUNK_BYTES, chunks_of
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -72,6 +73,18 @@ def kind_of(chunks: Iterator[bytes], delimiter: bytes) -> tuple[str | None, Iter
         if kind is not None or len(head) >= _HEAD_BYTES or delimiter in head:
             break
     return kind, chain([head], chunks)
+
+
+def is_avro_file(path: Path) -> bool:
+    """Return True for an Avro container file, which may be compressed as a whole."""
+    try:
+        with path.open("rb") as stream:
+            kind, chunks = kind_of(chunks_of(stream, lambda _size: None), b"\n")
+            if kind in CODECS:
+                kind, _ = kind_of(decompressed(chunks, CODECS[kind]), b"\n")
+    except (OSError, InvalidArgument):
+        return False  # the error is reported when the file is sent
+    return kind == AVRO
 
 
 class _Decompressor(Protocol):

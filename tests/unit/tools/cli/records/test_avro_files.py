@@ -125,6 +125,18 @@ def test_a_folder_adds_its_fields_and_a_schema_file_is_not_sent(shell, tmp_path)
     assert shell.stored() == b'7>{"n":1000,"day":7}|'
 
 
+def test_only_a_real_avro_file_makes_a_folder_refuse_other_names(shell, tmp_path):
+    (folder := tmp_path / "in").mkdir()
+    (folder / "a.avro").write_text("one\n")
+    (folder / "b.avro").touch()
+    (folder / "c.log").write_text("two\n")
+    command = ["produce", shell.topic, str(folder), "-b", shell.address]
+    assert main(command) == Exit.DONE
+    (folder / "d.avro.gz").write_bytes(gzip.compress(avro_file(NUMBERED, ROWS)))
+    assert main(command) == Exit.USAGE
+    assert shell.stored() == b">one|>two|"
+
+
 def damaged_files():
     """Yield files whose second block is damaged, and where that block starts."""
     for codec in ("null", "snappy", "bzip2"):
