@@ -165,6 +165,12 @@ class BrokerConfig:
         "Address that the clients of `kafka_external_listen` are told to connect to. Defaults to "
         "`kafka_external_listen`.",
     )
+    kafka_fetch_by_topic_id: bool = setting(
+        False,  # noqa: FBT003  the default of a boolean field
+        "Offer Kafka clients version 13 of Fetch, which names topics by id. A franz-go consumer "
+        "then stops with an error when its topic is deleted and recreated, instead of reading on "
+        "and perhaps skipping records. If false, version 12 is the newest that is offered.",
+    )
     kafka_tls_certificate: str = setting(
         "",
         "PEM file with the certificate chain of the Kafka listener. Setting it enables TLS. The "

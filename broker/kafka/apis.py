@@ -1,4 +1,4 @@
-"""The table of served Kafka APIs, and ApiVersions, which advertises exactly that table.
+"""The table of served Kafka APIs, and ApiVersions, which advertises that table.
 
 To serve more APIs, add a module with a `Handlers` mapping to `served_handlers`.
 """
@@ -12,6 +12,7 @@ from ringlog.broker.kafka.messages.core import (
     ApiVersion,
     ApiVersionsRequest,
     ApiVersionsResponse,
+    FetchRequest,
     ProduceRequest,
 )
 from ringlog.broker.kafka.security import login
@@ -54,7 +55,11 @@ class Apis:
         self.by_key = {kind.api.key: (kind, handler) for kind, handler in handlers.items()}
         # Produce has no coroutine. A connection passes it to `produce.begin`.
         apis = sorted([ProduceRequest.api, *(kind.api for kind in handlers)])
-        self._offered = [ApiVersion(api.key, api.min_version, api.max_version) for api in apis]
+        newest = {api.key: api.max_version for api in apis}
+        if not gateway.context.config.kafka_fetch_by_topic_id:
+            # A franz-go consumer that fetches by id never reads a recreated topic again.
+            newest[FetchRequest.api.key] = fetch.FIRST_VERSION_BY_ID - 1
+        self._offered = [ApiVersion(api.key, api.min_version, newest[api.key]) for api in apis]
 
     async def _api_versions(self, _request: ApiVersionsRequest, _call: Call) -> ApiVersionsResponse:
         return ApiVersionsResponse(api_keys=self._offered)

@@ -6,7 +6,8 @@
   leaves that when a response names it, so the next request adds it again. A client that waits for
   more than one byte gets no session.
 - From version 13 on, a fetch names topics by id (KIP-516). The id goes into the native request, so
-  a fetch never gets the records of a later topic with the same name.
+  a fetch never gets the records of a later topic with the same name. In version 12,
+  @platformatic/kafka 1.35 sends the id's text in place of the name, which is read as the id too.
 - `read_committed` gets the committed view, so the list of aborted transactions is always empty.
 - Kafka's format cannot mark offsets as lost to damage, so they are sent as if they were compacted.
 - No response has nothing but empty batches, because KafkaJS would not move past it. A gap at the
@@ -14,9 +15,11 @@
 - A failed row has the offset -1, and its records are empty. librdkafka cannot read null records.
 """
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import groupby
+from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -58,7 +61,8 @@ _ALIASES = {_EARLIEST_LOCAL: native.EARLIEST}
 READ_UNCOMMITTED = 0
 
 _SESSION = "fetch session"
-_FIRST_VERSION_BY_ID = 13
+FIRST_VERSION_BY_ID = 13
+_ID_TEXT = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 _Topic = str | bytes
 """A topic as a fetch names it: by its name, or by its id."""
@@ -81,18 +85,29 @@ def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int
 
 
 def _is_by_id(call: Call) -> bool:
-    return call.header.version >= _FIRST_VERSION_BY_ID
+    return call.header.version >= FIRST_VERSION_BY_ID
 
 
 def _topic_of(row: kafka.FetchTopic | kafka.ForgottenTopic, *, by_id: bool) -> _Topic:
     return row.topic_id if by_id else row.topic
 
 
-def _name_of(call: Call, topic: _Topic) -> str | None:
-    """Return None for an unknown id. No right is needed, because no response has the name."""
-    if isinstance(topic, str):
+def _id_of(call: Call, topic: _Topic) -> bytes:
+    """Return the id by which a fetch names a topic, or no bytes if it gives a name."""
+    if isinstance(topic, bytes):
         return topic
-    found = call.gateway.topic_by_uuid(topic)
+    if _ID_TEXT.fullmatch(topic) and topic not in call.gateway.context.registry.view().topics:
+        found = call.topic_by_uuid(UUID(topic).bytes)
+        return b"" if found is None else found.topic_uuid
+    return b""
+
+
+def _name_of(call: Call, topic: _Topic) -> str | None:
+    """Return None for an unknown id, and for the id of a topic that the user may not see."""
+    topic_uuid = _id_of(call, topic)
+    if isinstance(topic, str) and not topic_uuid:
+        return topic
+    found = call.topic_by_uuid(topic_uuid)
     return None if found is None else found.name
 
 
@@ -100,7 +115,8 @@ def _targets(
     call: Call, rows: Sequence[tuple[_Topic, kafka.FetchPartition]]
 ) -> list[native.FetchPartition | int]:
     """Return for each row of a fetch what to read, or else its error code."""
-    names = {topic: _name_of(call, topic) for topic in {topic for topic, _ in rows}}
+    ids = {topic: _id_of(call, topic) for topic in {topic for topic, _ in rows}}
+    names = {topic: _name_of(call, topic) for topic in ids}
     refused = call.refused_topics(Operation.READ, (n for n in names.values() if n is not None))
     targets: list[native.FetchPartition | int] = []
     for topic, row in rows:
@@ -111,10 +127,9 @@ def _targets(
         elif code := _check(call, refused, name, row.partition, row.current_leader_epoch):
             targets.append(code)
         else:
-            topic_uuid = b"" if isinstance(topic, str) else topic
             targets.append(
                 native.FetchPartition(
-                    name, topic_uuid, row.partition, row.fetch_offset, row.partition_max_bytes
+                    name, ids[topic], row.partition, row.fetch_offset, row.partition_max_bytes
                 )
             )
     return targets
@@ -138,6 +153,14 @@ class _Session:
         self.rows: dict[_Key, kafka.FetchPartition] = {}
         self.due: dict[_Key, None] = {}
         """The partitions that the native session lacks, in the order in which to read them."""
+
+    def key_of(self, target: native.FetchPartition) -> _Key:
+        """Return a partition of the native session as the client names it."""
+        if self.by_id:
+            return target.topic_uuid, target.partition
+        if target.topic_uuid:
+            return str(UUID(bytes=target.topic_uuid)), target.partition
+        return target.topic, target.partition
 
     def apply(self, request: kafka.FetchRequest) -> list[_Key]:
         """Apply a request's changes, and return the partitions that are new."""
@@ -199,7 +222,7 @@ async def _fetch_changes(
     named = list(response.partitions)
     found = await _past_gaps(call, request, named, response.results, reply.frames)
     for target, data in zip(named, found, strict=True):
-        key = (target.topic_uuid if session.by_id else target.topic, target.partition)
+        key = session.key_of(target)
         # A row that failed its check was not added again, so these may be records of an old offset.
         if key in session.rows:  # it may have been forgotten
             answers.setdefault(key, data)

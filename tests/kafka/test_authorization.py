@@ -4,6 +4,7 @@ import itertools
 import re
 import sys
 from typing import NamedTuple
+from uuid import UUID
 
 import msgspec
 import pytest
@@ -422,10 +423,14 @@ def test_a_fetch_by_id_needs_the_right_to_read(broker, operator, name, session_e
             (row,) = wire.ask(request, core.FetchResponse, FETCH_BY_ID).responses[0].partitions
             return row.error_code, bool(row.records)
 
-        assert fetch() == (Code.TOPIC_AUTHORIZATION_FAILED, False)
+        assert fetch() == (Code.UNKNOWN_TOPIC_ID, False)  # as if the topic did not exist
+        text = str(UUID(bytes=request.topics[0].topic_id))
+        (row,) = wire.ask(fetch_request(topic=text), core.FetchResponse, 12).responses[0].partitions
+        assert (row.error_code, bool(row.records)) == (Code.TOPIC_AUTHORIZATION_FAILED, False)
         rules = operator.allow(name, "read", topic=name)
         assert fetch() == (Code.NONE, True)
         operator.remove_acls(rules)
+        operator.allow(name, "describe", topic=name)
         assert fetch() == (Code.TOPIC_AUTHORIZATION_FAILED, False)
 
 

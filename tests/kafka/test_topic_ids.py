@@ -1,5 +1,7 @@
 """Fetch version 13, which names topics by id (KIP-516)."""
 
+from uuid import UUID
+
 import confluent_kafka as ck
 import pytest
 from msgspec.structs import replace
@@ -9,7 +11,14 @@ from ringlog.broker.kafka.messages import core
 from ringlog.client import Admin
 from tests.fixtures.waiting import until
 from tests.kafka.clients import consumer_of, produce
-from tests.kafka.wire import FETCH_BY_ID, batch, fetch_request
+from tests.kafka.wire import FETCH_BY_ID, KafkaBroker, batch, fetch_request
+
+
+@pytest.fixture
+def broker(tmp_path):
+    with KafkaBroker(tmp_path, kafka_fetch_by_topic_id=True) as running:
+        running.create_topic("t", 2)
+        yield running
 
 
 def recreate(broker):
@@ -97,3 +106,28 @@ def test_librdkafka_goes_on_with_a_recreated_topic(broker):
         produce(broker.kafka, [{"value": b"new"}])
         until(lambda: has_read(b"new"))
     assert values == [b"old"] * 3 + [b"new"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "newest"), [({}, 12), ({"kafka_fetch_by_topic_id": True}, 13)]
+)
+def test_fetch_by_id_is_offered_only_with_its_setting(tmp_path, settings, newest):
+    """franz-go reads on after a topic is recreated only if it fetches by name."""
+    with KafkaBroker(tmp_path, **settings) as broker, broker.wire() as wire:
+        offered = wire.ask(core.ApiVersionsRequest(), core.ApiVersionsResponse).api_keys
+    assert {row.api_key: row.max_version for row in offered}[core.FetchRequest.api.key] == newest
+
+
+@pytest.mark.parametrize("session_epoch", [-1, 0], ids=["no session", "session"])
+def test_version_12_takes_the_text_of_an_id_that_is_no_name(broker, session_epoch):
+    def fetch_by_text():
+        request = replace(fetch_request(topic=text), session_epoch=session_epoch)
+        (topic,) = wire.ask(request, core.FetchResponse, 12).responses
+        return topic.topic, topic.partitions[0].error_code, bool(topic.partitions[0].records)
+
+    with broker.wire() as wire:
+        text = str(UUID(bytes=wire.topic_id("t")))
+        assert wire.produce(batch()).error_code == 0
+        assert fetch_by_text() == (text, Code.NONE, True)
+        broker.create_topic(text)
+        assert fetch_by_text() == (text, Code.NONE, False)
