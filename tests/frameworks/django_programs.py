@@ -22,7 +22,7 @@ from tests.frameworks.handler_programs import (
     url,
 )
 
-settings.configure(DATABASES={"default": django_database(url)})
+settings.configure(DATABASES={"default": django_database(url), "reports": django_database(url)})
 django.setup()
 
 
@@ -70,6 +70,19 @@ def django_async_callers_temporary_table():
     execute("CREATE TEMPORARY TABLE staged (n int)")
     stage = sync_to_async(lambda record: execute("INSERT INTO staged VALUES (%s)", [record.offset]))
     async_to_sync(run_async)(stage)
+    execute("INSERT INTO item SELECT n FROM staged")
+
+
+@program
+def django_async_handler_opens_a_second_connection():
+    @sync_to_async
+    def handle(record):
+        connections["reports"].ensure_connection()
+        execute("INSERT INTO staged VALUES (%s)", [record.offset])
+
+    execute("CREATE TEMPORARY TABLE staged (n int)")
+    async_to_sync(run_async)(handle)
+    assert connections["reports"].connection is None
     execute("INSERT INTO item SELECT n FROM staged")
 
 

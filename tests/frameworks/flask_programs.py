@@ -255,6 +255,25 @@ def flask_another_thread_joins_the_transaction():
 
 
 @program
+def flask_another_thread_writes_on_a_raw_cursor():
+    session = Session(engine)
+
+    def insert(n):
+        session.connection().connection.cursor().execute(INSERT, [n])
+
+    def handle(record):
+        if record.attempt == 1:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(session.commit).result()
+                session.query(Item).count()
+                pool.submit(insert, record.offset).result()
+        fail_once(record)
+        session.commit()
+
+    run(handle)
+
+
+@program
 def flask_async_commit_each():
     asyncio.run(run_async(commit_each(db.session)))
 

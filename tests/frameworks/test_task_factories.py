@@ -66,7 +66,7 @@ def test_the_clients_work_with_a_task_factory(broker, factory):
 
         async def handle(_):
             await together.wait()
-            scopes.append(scope.get(None) or object())
+            scopes.append(scope.get(None))
 
         async with AsyncBatchProducer(broker.address) as producer:
             await producer.send("t", b"1")
@@ -77,7 +77,9 @@ def test_the_clients_work_with_a_task_factory(broker, factory):
 
     make_topic(broker.address, "t")
     asyncio.run(main())
-    assert len(set(scopes)) == 2
+    assert len(scopes) == 2
+    if factory is wrapping:
+        assert len(set(scopes) - {None}) == 2
 
 
 def test_cancelling_the_run_cancels_a_handler_under_a_factory(broker):
