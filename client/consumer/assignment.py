@@ -141,7 +141,7 @@ class Assignment:
             before = set(self._fetcher.states)
             reset = RESETS[self._config.auto_offset_reset]
             self._fetcher.assign(wanted, EARLIEST if reset is None else reset)
-            self._agent.subscribed, self._agent.pattern = subscribed, pattern
+            self._agent.follow(subscribed, pattern)
             self._poller.on_assign, self._on_revoke = on_assign, on_revoke
             gone = before - self._fetcher.states.keys()
             new = [one for one in self._fetcher.states if one not in before]
@@ -165,10 +165,8 @@ class Assignment:
         """Implement `Consumer.pause`."""
         with self._agent.changed:
             if self._group is not None:
-                core = self._group.core
-                core.paused.update(self._assigned_or_all(partitions))
-                core.pauses_all |= not partitions
-                core.suspend_inactive(self._prefetched)
+                named = self._assigned_or_all(partitions)
+                self._group.core.pause(named, self._prefetched, is_all=not partitions)
                 self._group.wake()
                 return
             fetch_states = self._positions.fetch_states(partitions)
@@ -191,8 +189,7 @@ class Assignment:
                 # Accept paused partitions that another member now owns, since they may return.
                 paused, named = self.paused, set(map(one_partition, partitions))
                 self._assigned_or_all(list(named - paused))
-                self._group.core.paused = paused - named if named else set()
-                self._group.core.pauses_all = False
+                self._group.core.resume(paused - named if named else set())
             else:
                 for fetch_state in self._positions.fetch_states(partitions):
                     fetch_state.paused = False

@@ -112,13 +112,13 @@ class TopicWatcher:
             if self._agent.pattern is not pattern:
                 return
             if self._core is None:
-                self._agent.subscribed = names
+                self._agent.follow(names, pattern)
                 self._assign(topics)
             elif self._core.is_joined and names != self._core.member.topics:
                 # This repeats a refused change, since its cause may have been removed.
                 self._core.member.join(names, follows_pattern=True)
             elif self._core.is_joined:
-                self._core.member.unread_matches = None
+                self._core.member.on_matches_unchanged()
             self._agent.changed.notify_all()
 
     def _assign(self, topics: list[TopicMetadata]) -> None:

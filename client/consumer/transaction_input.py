@@ -118,8 +118,8 @@ class TransactionInput:
 
     def on_committed(self) -> None:
         """Tell the consumers that the acked records are finished."""
-        if (turn := self._turn) is not None and turn.abort is not None and not turn.abort.has_acks:
-            turn.abort = None  # the handler has made up for it
+        if self._turn is not None:
+            self._turn.on_committed()
         for group, blocks in self.acked.items():
             in_flight = group.core.in_flight
             with group.changed:
@@ -139,8 +139,7 @@ class TransactionInput:
         """
         turn, received = self._turn, dict[Group, list[Place]]()
         if turn is not None:
-            had_acks = turn.abort is not None and turn.abort.has_acks
-            turn.abort = abort._replace(has_acks=had_acks or bool(self.acked))
+            turn.on_aborted(abort, has_acks=bool(self.acked))
         for group in all_groups():
             with group.changed:
                 for block in self.acked.get(group, ()):

@@ -11,14 +11,14 @@ from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.storage.types import TopicPartition
 
 
-class Marks:
+class ChangedPartitions:
     """The marked partitions of one member. Guarded by the consumer's lock."""
 
     def __init__(self, assigned: Mapping[TopicPartition, AssignedPartition]) -> None:
         """`assigned` is a live view of all assigned partitions."""
         self.partitions: dict[TopicPartition, AssignedPartition] = {}
         self.is_touched = False
-        """Set by every event. The member resets it."""
+        """Set by every event. `take_touched` resets it."""
         self._assigned = assigned
         self._heap: list[tuple[int, TopicPartition]] = []
         self._due_ms: dict[TopicPartition, int] = {}
@@ -33,6 +33,12 @@ class Marks:
         """Mark a partition, if it is assigned."""
         if (assigned := self._assigned.get(partition)) is not None:
             self.partitions[partition], self.is_touched = assigned, True
+
+    def take_touched(self) -> bool:
+        """Return True if an event has marked a partition since the last call."""
+        is_touched = self.is_touched
+        self.is_touched = False
+        return is_touched
 
     def touch_all(self) -> None:
         """Mark every partition."""

@@ -1,10 +1,10 @@
 """Decide whether a partition may be fetched and delivered from.
 
-`set_gate` stops delivery in two ways. A partition that waits for another partition, a timer or the
-application is *paused*: it gives up its buffer space and is not fetched until it can continue. A
-partition that only waits for the coordinator to be notified keeps its buffer. Nothing is read ahead
-among suspect records, because each isolation batch needs coordinator responses, which would queue
-behind the fetched data on a slow link.
+Delivery stops in two ways. A partition that waits for another partition, a timer or the application
+is *paused*: it gives up its buffer space and is not fetched until it can continue. A partition that
+only waits for the coordinator to be notified has its *gate* closed, and keeps its buffer. Nothing
+is read ahead among suspect records, because each isolation batch needs coordinator responses, which
+would queue behind the fetched data on a slow link.
 """
 
 import sys
@@ -12,7 +12,7 @@ import sys
 from ringlog.client.group.assigned_partition import AssignedPartition
 
 
-def set_gate(
+def apply_delivery_conditions(
     assigned: AssignedPartition, isolating: AssignedPartition | None, *, is_suspended: bool
 ) -> bool:
     """Enable or disable fetching and first deliveries for a partition.
@@ -54,7 +54,7 @@ def set_gate(
 def blocks_redelivery(
     assigned: AssignedPartition, isolating: AssignedPartition | None, *, is_suspended: bool
 ) -> bool:
-    """Return True if redeliveries must not be read now. See `set_gate` for the arguments."""
+    """Return True if redeliveries must not be read now. The arguments are as above."""
     if is_suspended or assigned.is_revoked or assigned.is_seeking:
         return True
     # Key lookups continue during another partition's isolation batch, because this partition cannot

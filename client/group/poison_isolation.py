@@ -83,7 +83,7 @@ class PoisonIsolation:
         """
         if (starved := self._in_flight.timeouts.starved) is not None and starved in partitions:
             return {starved: END_ISOLATION}
-        self._in_flight.end_starvation()
+        self._in_flight.timeouts.end_starvation()
         one = self.active
         if one is not None and partitions.get(one.partition) is not one:
             self.active = None
@@ -121,7 +121,7 @@ class PoisonIsolation:
         self, partitions: Iterable[AssignedPartition], *, is_kept: bool
     ) -> None:
         """Handle the coordinator's response to a request to end isolation."""
-        self._in_flight.end_starvation(is_refused=is_kept)
+        self._in_flight.timeouts.end_starvation(is_refused=is_kept)
         if not is_kept:
             self.active = None
             for one in partitions:
@@ -139,10 +139,10 @@ class PoisonIsolation:
         if self._offset == END_ISOLATION_BATCH:
             self.active = None
         elif not self._is_retry:
-            assigned.isolation_batch = isolation_batch
+            assigned.begin_isolation_batch(isolation_batch)
         else:
             # The coordinator sees a record from a key queue as new and may allow a longer batch.
-            assigned.isolation_batch = isolation_batch[:1]
+            assigned.begin_isolation_batch(isolation_batch[:1])
             assigned.redeliveries.read_isolated(isolation_batch.start, self._chosen_ms)
 
     def _choose(self, partitions: list[AssignedPartition], now_ms: int) -> None:
@@ -192,12 +192,12 @@ class PoisonIsolation:
         return at not in one.isolation_batch or one.redeliveries.is_blocked
 
     def _end(self, one: AssignedPartition) -> None:
-        one.redeliveries.withdraw_reads(lambda offset: offset in one.isolation_batch)
+        one.end_isolation_batch()
         if not self._is_announced or (
             self._known_end is not None and one.committed >= self._known_end
         ):
             self.active = None
-        one.isolation_batch, self._offset = range(0), END_ISOLATION_BATCH
+        self._offset = END_ISOLATION_BATCH
 
 
 def _is_drained(assigned: AssignedPartition) -> bool:

@@ -11,7 +11,7 @@ follow KIP-932.
 - Future times are sent as delays in milliseconds, because client and broker clocks may differ.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
-flight, so that a crash can be blamed on it (see "Poison records" in docs/guides/groups.md).
+flight, so that a crash can be blamed on it (see "Isolation" in docs/reference/groups.md).
 """
 
 import zlib

@@ -14,7 +14,7 @@
 - Searches visit only the group's active ledgers, so idle partitions cost nothing.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
-flight, so that a crash can be blamed on it (see "Poison records" in docs/guides/groups.md).
+flight, so that a crash can be blamed on it (see "Isolation" in docs/reference/groups.md).
 """
 
 from collections import defaultdict

@@ -26,7 +26,7 @@ Only `apply` changes the state. The ledger's other methods, and the modules `ack
 The states follow KIP-932, and the deduplication of dead letters follows KIP-98.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
-flight, so that a crash can be blamed on it (see "Poison records" in docs/guides/groups.md).
+flight, so that a crash can be blamed on it (see "Isolation" in docs/reference/groups.md).
 """
 
 from collections.abc import Callable, Iterable, Iterator

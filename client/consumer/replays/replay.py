@@ -163,7 +163,7 @@ class Replay:
                 reader, self._start, partitions, log_ends, log_starts
             )
         if checks_start:
-            yield from self.filter.check_start(reader._lookups, log_starts)
+            yield from self.filter.check_start(reader._lookups.find_each, log_starts)
         self._ends = {one: min(ends[one], log_ends[one]) for one in partitions}
 
     def next_records(self, reader: ConsumerCore) -> Operation[Iterable[Record] | None]:

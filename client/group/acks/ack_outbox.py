@@ -128,7 +128,10 @@ class Position(Protocol):
 
 
 class AckOutbox:
-    """Builds one partition's entries for settle requests. Guarded by the consumer's lock."""
+    """Builds one partition's entries for settle requests.
+
+    Only its own methods change its fields, and they need the consumer's lock.
+    """
 
     sending: PendingAcks | None = None
     """The acknowledgements that are being sent to the coordinator."""
@@ -205,7 +208,7 @@ class AckOutbox:
             if not (is_due or alone != NO_OFFSET or (send_all and deliveries.has_pending_acks)):
                 return None
             self.sending = PendingAcks(merged(deliveries.acked), deliveries.failures)
-            deliveries.acked, deliveries.failures = [], []
+            deliveries.on_answers_sent()
         elif self.sending.part is not None:
             return None
         self._raise_reported_end(now_ms)
@@ -262,11 +265,28 @@ class AckOutbox:
     def on_outcome_unknown(self) -> None:
         """Requeue the outstanding acknowledgements, because their outcome is unknown."""
         if self.sending is not None:
-            self._deliveries.acked = merged([*self.sending.acked, *self._deliveries.acked])
-            self._deliveries.failures = [*self.sending.failed, *self._deliveries.failures]
+            self._deliveries.requeue_answers(self.sending.acked, self.sending.failed)
             self.sending = None
             # The coordinator may not have received the delivery end offset either.
             self.reported_end = min(self.reported_end, self._deliveries.end)
+
+    def on_response(self, refusal: RinglogError | None) -> None:
+        """Note the error, if any, that a settle response has for this partition."""
+        self.refusal = refusal
+
+    def on_refused_for_now(self) -> None:
+        """Send the acknowledgements again, one range at a time, so that the lowest gets through."""
+        self.on_outcome_unknown()
+        self.max_ranges = 1
+
+    def schedule_check(self, at_ms: int | None) -> None:
+        """Ask for the committed offset at `at_ms`, or with None, only with the next ack."""
+        self.next_check_ms = at_ms
+
+    def start_flush(self) -> int:
+        """Send the pending acknowledgements without delay. Return the round that stores them."""
+        self.awaited_rounds = self.ack_rounds + (1 if self.sending is None else 2)
+        return self.awaited_rounds
 
     def on_refused(self) -> None:
         """Drop the outstanding acknowledgements, which the coordinator refused permanently."""

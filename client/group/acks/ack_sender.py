@@ -12,7 +12,7 @@
   also in separate requests.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
-flight, so that a crash can be blamed on it (see "Poison records" in docs/guides/groups.md).
+flight, so that a crash can be blamed on it (see "Isolation" in docs/reference/groups.md).
 """
 
 import logging
@@ -146,7 +146,7 @@ class AckSender:
             return
         for assigned, result in zip(asked, body.results, strict=True):
             part = assigned.outbox.sending.part if assigned.outbox.sending is not None else None
-            assigned.outbox.refusal = None if result.error is None else error_from(result.error)
+            assigned.outbox.on_response(None if result.error is None else error_from(result.error))
             if assigned.outbox.refusal is not None:
                 self._on_refused(assigned, assigned.outbox.refusal, now_ms)
             elif part is not None and partitions.get(assigned.partition) is assigned:
@@ -161,17 +161,14 @@ class AckSender:
     def _count(self, deliveries: PartitionDeliveries, part: SettlePartition) -> None:
         counts = self._coordinator.ack_counts
         offsets = sum(part.acked[1::2]) - sum(part.acked[::2])
-        gaps = min(offsets, deliveries.gap_offsets)
-        deliveries.gap_offsets -= gaps
-        counts["records_acked"] += offsets - gaps
+        counts["records_acked"] += deliveries.count_stored_records(offsets)
         for failure in part.failed:
             if failure.kind in _COUNTED:
                 counts[_COUNTED[failure.kind]] += failure.end - failure.start
 
     def _on_refused(self, assigned: AssignedPartition, error: RinglogError, now_ms: int) -> None:
         if error.retriable:
-            assigned.outbox.on_outcome_unknown()
-            assigned.outbox.max_ranges = 1
+            assigned.outbox.on_refused_for_now()
             self._coordinator.failed(error, now_ms)
             return
         # Do not warn if the application acknowledged nothing: a request may only report how far
@@ -205,10 +202,7 @@ def start_flush(partitions: Iterable[AssignedPartition]) -> dict[TopicPartition,
     wanted = {}
     for one in partitions:
         if one.outbox.sending is not None or one.deliveries.has_pending_acks or one.may_move_offset:
-            one.outbox.awaited_rounds = one.outbox.ack_rounds + (
-                2 if one.outbox.sending is not None else 1
-            )
-            wanted[one.partition] = one.outbox.awaited_rounds
+            wanted[one.partition] = one.outbox.start_flush()
     return wanted
 
 

@@ -71,6 +71,16 @@ class AckTimeouts:
         """A record that times out before this time was in flight while the application starved."""
         self._has_new_ack = self._skip_warning = False
 
+    def note_late_ack(self) -> None:
+        """Note an answer for a record that is no longer in flight."""
+        self.has_late_ack = True
+
+    def end_starvation(self, *, is_refused: bool | None = None) -> None:
+        """Clear `starved`. `is_refused` is the coordinator's answer, if it gave one."""
+        self.starved = None
+        if is_refused is not None:
+            self.is_refused = is_refused
+
     def note_ack(self) -> None:
         """Note that the application has acknowledged a record."""
         self._has_new_ack = self._skip_warning = True
@@ -132,7 +142,6 @@ class AckTimeouts:
         if self._has_new_ack or self.has_late_ack:
             self.last_ack_ms, self._has_new_ack = now_ms, False
         for poll_batch, listed in lists.items():
-            poll_batch.has_progress |= self.has_late_ack
             self._check_poll_batch(poll_batch, listed, now_ms, timeout_ms, longest_ms)
         self.has_late_ack = False
 
@@ -172,10 +181,10 @@ class AckTimeouts:
     ) -> None:
         deliveries, block = min(blocks, key=lambda one: one[1].serial)
         place = block.marks.find(OPEN)
-        if ACKED in block.marks:
-            # An ack arrived after the acks were collected. Do not charge the next record with the
-            # time that the previous one took.
-            poll_batch.has_progress = True
+        if self.has_late_ack or ACKED in block.marks:
+            # An ack came too late, or after the acks were collected. Do not charge the next record
+            # with the time that the previous one took.
+            poll_batch.note_progress()
         own = block.extended.get(place)
         time_ms, until_ms = (timeout_ms, 0) if own is None else (own.time_ms, own.late_ms)
         overdue = poll_batch.overdue(now_ms, time_ms, longest_ms, until_ms)
@@ -188,7 +197,7 @@ class AckTimeouts:
                 deliveries.fail(block, place, place + 1, RELEASED, NOT_SEEN)
             else:
                 self._expire(deliveries, block, place, place + 1, time_ms)
-            poll_batch.is_stuck = (block.serial, place) > poll_batch.reached
+            poll_batch.note_timed_out(block.serial, place)
             # Skipped records get the full timeout even if `extend` gave this one less.
             for deliveries, block in blocks if time_ms >= timeout_ms else ():
                 for start, end in block.skipped_before(*poll_batch.reached):
@@ -207,9 +216,9 @@ def postpone_timeouts(partitions: Iterable[PartitionDeliveries], time_ms: int) -
     """Postpone all ack timeouts by `time_ms`, except deadlines set for individual records."""
     blocks = [block for deliveries in partitions for block in deliveries.blocks]
     for block in blocks:
-        block.seen = [(count, at_ms + time_ms) for count, at_ms in block.seen]
+        block.postpone_timeout(time_ms)
     for poll_batch in {block.poll_batch for block in blocks if block.poll_batch is not None}:
-        poll_batch.since_ms += time_ms
+        poll_batch.postpone(time_ms)
 
 
 def latest_deadline_ms(partitions: Iterable[PartitionDeliveries], timeout_ms: int) -> int:

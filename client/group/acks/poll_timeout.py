@@ -18,6 +18,9 @@ When a record times out, the batch is *stuck* until the next sign of progress. I
 import enum
 from collections.abc import Callable
 
+NEVER_MS = 2**62
+"""The timeout start of a poll batch that is still being built."""
+
 
 class Overdue(enum.Enum):
     """The part of a poll batch that has timed out."""
@@ -63,6 +66,39 @@ class PollBatch:
         self.is_stuck = False
         self.reached = (0, 0)
         """The furthest acknowledged record, as (block serial, index in the block)."""
+
+    def note_progress(self) -> None:
+        """Note a sign that the application is alive, other than the ack of one of the records."""
+        self.has_progress = True
+
+    def note_taken_back(self) -> None:
+        """Note that a record was taken back, although the application still has it in its list."""
+        self.has_gaps = True
+
+    def note_timed_out(self, serial: int, place: int) -> None:
+        """Note the timeout of a record. The batch is not stuck if the application is past it."""
+        self.is_stuck = (serial, place) > self.reached
+
+    def stop_clock(self) -> None:
+        """Let nothing time out while `poll` is still collecting records."""
+        self.since_ms = NEVER_MS
+
+    def start_clock(self, now_ms: int) -> None:
+        """Start the first record's timeout."""
+        self.since_ms = now_ms
+
+    def restart(self, now_ms: int) -> None:
+        """Start the timeout again, unless the batch has been given more time than that."""
+        self.since_ms = max(self.since_ms, now_ms)
+
+    def postpone(self, time_ms: int) -> None:
+        """Allow the batch more time."""
+        self.since_ms += time_ms
+
+    def on_filled(self, count: int, now_ms: int) -> None:
+        """Note that `poll` has its `count` records, and is about to return them."""
+        self.since_ms = now_ms
+        self.is_single = count == 1
 
     def note_ack(self, serial: int, place: int) -> None:
         """Note that the application acknowledged index `place` of block `serial`."""

@@ -35,7 +35,7 @@ class GroupsTopicCheck:
     def start(self, topics: Sequence[str]) -> None:
         """Start the check. When it succeeds, the member subscribes to `topics`."""
         self._topics = tuple(topics)
-        self._member.failure = self._member.refusal = None
+        self._member.clear_errors()
         self._request_metadata()
 
     def recheck(self, now_ms: int) -> None:
@@ -78,12 +78,6 @@ class GroupsTopicCheck:
 
     def _fail(self, answer: Response, about: str = "") -> None:
         self.is_running = False
-        member, error = (
-            self._member,
-            answer.error or InternalError("the broker sent an unexpected response"),
-        )
+        error = answer.error or InternalError("the broker sent an unexpected response")
         error = reworded(error, about=about) if about else error
-        if member.is_gone or member.topics == self._topics:
-            member.failure = error
-        else:
-            member.refusal = error
+        self._member.on_cannot_subscribe(self._topics, error)

@@ -16,7 +16,6 @@ from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.groups import (
     CommitOffsetsRequest,
     CommitOffsetsResponse,
-    CommitPartition,
     Grant,
     LedgerView,
 )
@@ -85,12 +84,7 @@ class InitialOffsets:
     ) -> None:
         if not new:
             return
-        rows = []
-        for one in new:
-            one.is_committing_start = True
-            rows.append(
-                CommitPartition(one.partition.topic, *one.key, one.start_offset, is_seek=True)
-            )
+        rows = [one.start_entry() for one in new]
         member = self._coordinator.member
         for part in chunk_slices(rows):
             body = CommitOffsetsRequest(
@@ -100,7 +94,7 @@ class InitialOffsets:
 
     def _on_response(self, asked: list[AssignedPartition], answer: Response, now_ms: int) -> None:
         for assigned in asked:
-            assigned.is_committing_start = False
+            assigned.on_start_answered()
         body = answer.body
         if not isinstance(body, CommitOffsetsResponse) or len(body.results) != len(asked):
             self._coordinator.on_error(answer, now_ms)

@@ -124,7 +124,11 @@ class Health(NamedTuple):
 
 
 class Member:
-    """The membership state of one consumer."""
+    """The membership state of one consumer.
+
+    Its methods need the consumer's lock. The I/O thread reports heartbeats and their responses, and
+    the application's threads report subscriptions, pauses and hung handlers.
+    """
 
     _awake_ms: int | None = None
     """When `next_heartbeat` last ran during a live session. Used to detect a stalled process."""
@@ -133,7 +137,7 @@ class Member:
     _accepted: tuple[str, ...] | None = None
     """The last subscription that the coordinator accepted, or None if there has been none."""
     refusal: RinglogError | None = None
-    """The error for a refused subscription change. The code that raises it clears it."""
+    """The error for a refused subscription change. `take_refusal` clears it."""
     unread_matches: RinglogError | None = None
     """Why the group refuses the topics that now match the pattern, for as long as it does."""
     _follows_pattern = False
@@ -230,6 +234,38 @@ class Member:
         """Report that processing is hung or, with None, that it has recovered."""
         self._has_changes |= hanging != self.hanging
         self.hanging = hanging
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the group is in `shared` mode, where records arrive through leases."""
+        return self.group_settings.group_mode == "shared"
+
+    @property
+    def is_in_sequence(self) -> bool:
+        """Whether each partition must be processed one record at a time (`retry_order="block"`)."""
+        return self.group_settings.retry_order == "block" and not self.is_shared
+
+    def clear_errors(self) -> None:
+        """Forget the errors of earlier subscriptions, because a new one begins."""
+        self.failure = None
+        self.refusal = None
+
+    def on_cannot_subscribe(self, topics: tuple[str, ...], error: RinglogError) -> None:
+        """Note that `topics` cannot be subscribed to. Another running subscription continues."""
+        if self.is_gone or self.topics == topics:
+            self.failure = error
+        else:
+            self.refusal = error
+
+    def take_refusal(self) -> RinglogError | None:
+        """Return the error of a refused subscription change, so that it is raised only once."""
+        refusal = self.refusal
+        self.refusal = None
+        return refusal
+
+    def on_matches_unchanged(self) -> None:
+        """Note that the pattern matches exactly the subscribed topics again."""
+        self.unread_matches = None
 
     def set_paused(self, why: str) -> None:
         """Report a pause after failures or, with an empty string, its end."""

@@ -41,9 +41,9 @@ class Resets:
     """
 
     def __init__(self) -> None:
-        self.is_expected = False
+        self._is_expected = False
         """Whether the coordinator ended the last grant, although the member's session was alive."""
-        self.has_warned = False
+        self._has_warned = False
         self._ended: deque[range] = deque(maxlen=_KEPT_GRANTS)
         """For each ended grant, the offsets that the application may still commit."""
         self._last_committed = 0
@@ -60,6 +60,20 @@ class Resets:
         self._last_committed = committed
         self._reached = max(self._reached, position)
 
+    def note_expected(self) -> None:
+        """Record that the coordinator has ended the grant, although the session is alive.
+
+        The offset of the next grant may not show the reset: a rewind by a few records, or a skip
+        within the polled ones, looks like the member's own progress.
+        """
+        self._is_expected = True
+
+    def take_warning(self) -> bool:
+        """Return True for the first stale commit after each reset."""
+        is_first = not self._has_warned
+        self._has_warned = True
+        return is_first
+
     def note_granted(self, committed: int) -> None:
         """Record the start of a grant at the offset `committed`.
 
@@ -68,12 +82,12 @@ class Resets:
         and a stale commit must not undo that either.
         """
         has_moved = self._ended and not self._last_committed <= committed < self._ended[-1].stop
-        if self.is_expected or has_moved:
+        if self._is_expected or has_moved:
             self._before_reset = tuple(self._ended)
             self._reset_to = committed
             self._reached = 0
-            self.has_warned = False
-        self.is_expected = False
+            self._has_warned = False
+        self._is_expected = False
 
     def forget(self) -> None:
         """Take all later commits as intended."""

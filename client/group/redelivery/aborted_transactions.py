@@ -15,17 +15,16 @@ the records itself, or ack them in another transaction. The caller holds the con
 
 import enum
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
+from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.protocol.groups import NACK
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
-
-if TYPE_CHECKING:
-    from ringlog.client.group.member import GroupCore
 
 Place = tuple[Block, int]
 """One delivery of a record: its block and its offset."""
@@ -65,10 +64,29 @@ class Suspects(NamedTuple):
     likeliest: Place | None
 
 
+class Deliveries(Protocol):
+    """The part of `GroupCore` that aborts use."""
+
+    in_flight: InFlightRecords
+    partitions: dict[TopicPartition, AssignedPartition]
+
+    def note_abort(self) -> None:
+        """Have the polling thread apply the pending aborts before another record starts."""
+
+    def deliver_again(self, back: list[Place], prefetched: PrefetchQueue) -> None:
+        """Deliver records that were taken back before any later ones of their partitions."""
+
+    def release(self, places: list[Place], reason: str, prefetched: PrefetchQueue) -> None:
+        """Like `deliver_again` for in-flight records, but only if the coordinator agrees."""
+
+    def fail(self, record: Record, kind: int, delay_ms: int, reason: str, now_ms: int) -> bool:
+        """Nack or reject a record."""
+
+
 class Aborts:
     """The aborts that have yet to take effect in one member, and its records under suspicion."""
 
-    def __init__(self, core: "GroupCore") -> None:
+    def __init__(self, core: Deliveries) -> None:
         self.pending: list[tuple[Abort, Suspects]] = []
         self.limits: dict[TopicPartition, dict[int, int]] = {}
         """For each suspect's offset, the most records that a poll may return with it."""
@@ -77,7 +95,7 @@ class Aborts:
     def add(self, abort: Abort, suspects: Suspects) -> None:
         """Note an abort, which takes effect before the next record is delivered."""
         self.pending.append((abort, suspects))
-        self._core.has_events = True
+        self._core.note_abort()
 
     def apply_pending(self, prefetched: PrefetchQueue, now_ms: int) -> None:
         """Let the noted aborts take effect."""

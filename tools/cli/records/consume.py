@@ -344,7 +344,8 @@ def _check_start(consumer: Consumer, wanted: RecordFilter, bootstrap_servers: st
                 for row in admin.describe_topic(topic).partitions
                 if (topic, row.partition) in partitions and end_offset_error(topic, row) is None
             }
-    consumer._run(wanted.check_start(consumer._lookups, log_starts))  # noqa: SLF001 as in `replay`
+    find_each = consumer._lookups.find_each  # noqa: SLF001 as in `replay`
+    consumer._run(wanted.check_start(find_each, log_starts))  # noqa: SLF001 as above
 
 
 def _seek_to_last(

@@ -9,7 +9,7 @@ from tests.unit.client.group.group_world import joined
 def busy_member(partitions, room=10_000):
     world, client = joined(0, partitions)
     world.leader.keys = 1
-    client.prefetched.review = client.core.crowding.review
+    client.prefetched.review = client.core.review_busy_keys
     client.prefetched.max_deferred_bytes = room * RECORD_BYTES
     return world, client
 
@@ -33,7 +33,7 @@ def test_partition_stops_at_half_of_the_memory_and_continues_when_a_tenth_is_fre
         arrive(world, client, 10)
     assert len(client.prefetched.waiting) == 100
     for _ in range(11):
-        assert client.core.crowding.why.startswith("t-0: ")
+        assert client.core.busy_keys.why.startswith("t-0: ")
         job = next_job(client, job)
         world.run(50)
     assert client.offsets() == list(range(101, 111))

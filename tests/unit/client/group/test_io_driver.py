@@ -1,6 +1,7 @@
 """The driver that connects the group core to the network and the polling thread."""
 
 import threading
+from functools import partial
 from types import SimpleNamespace
 from typing import cast
 
@@ -44,6 +45,8 @@ class World(AgentWorld):
             is_idle=False,
             in_flight=InFlightRecords(),
         )
+        for name in ("take_wakeup", "put_back_notice", "on_notice_reported"):
+            setattr(self.core, name, partial(getattr(GroupCore, name), self.core))
         self.group = GroupAgent(
             cast("Client", self.client), self.agent, cast("GroupCore", self.core)
         )

@@ -25,7 +25,10 @@ from tests.unit.client.session_world import SessionWorld
 def asked_for(client: Client) -> LeaseAcquirer:
     """Return the acquire requests sent for an application that polls for many records."""
     leases = LeaseAcquirer(
-        client.core.coordinator, client.core.in_flight, client.core.marks, client.ranges.lost.append
+        client.core.coordinator,
+        client.core.in_flight,
+        client.core.changes,
+        client.ranges.lost.append,
     )
     leases.backlog.poll_size = 4 * ACQUIRE_RECORDS
     leases.backlog.note_request()
@@ -119,7 +122,7 @@ def test_member_with_too_many_leases_to_list_must_ack_first() -> None:
     leases = asked_for(client)
     requests: list[CoordinatorRequest] = []
     deliveries = client.core.partitions[ZERO].deliveries
-    client.core.marks.touch(ZERO)
+    client.core.changes.touch(ZERO)
     deliveries.acked = [2**40 + edge for edge in range(CHUNK_BYTES // 4)]
     leases.step(requests, client.core.partitions, 0)
     assert requests == []
@@ -181,7 +184,7 @@ def test_a_lease_on_its_way_does_not_overtake_returned_ones(is_return_stored_fir
     requests: list[CoordinatorRequest] = []
 
     def step(*paused):
-        client.core.marks.touch(ZERO)
+        client.core.changes.touch(ZERO)
         leases.step(requests, client.core.partitions, 0, paused)
 
     def lease(start, end):

@@ -3,7 +3,7 @@
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.partition_state import FetchStatus
 from ringlog.client.group.changed_partitions import is_quiet
-from ringlog.client.group.delivery_conditions import set_gate
+from ringlog.client.group.delivery_conditions import apply_delivery_conditions
 from ringlog.client.group.joining.coordinator_client import CoordinatorRequest
 from ringlog.client.group.joining.membership import MemberState
 from ringlog.client.group.member import GroupCore
@@ -35,10 +35,10 @@ class ScannedCore(GroupCore):
         return requests
 
     def _scan(self, now_ms: int) -> None:
-        inactive, due_ms = self.inactive_partitions, self.marks.next_due_ms
+        inactive, due_ms = self.inactive_partitions, self.changes.next_due_ms
         assert inactive == self._inactive & self.partitions.keys(), "a pause was missed"
         for partition, one in self.partitions.items():
-            if partition in self.marks.partitions:
+            if partition in self.changes.partitions:
                 continue
             assert is_quiet(one), f"{partition} is unmarked, but has work in progress"
             times = (
@@ -51,6 +51,6 @@ class ScannedCore(GroupCore):
             if (state := one.fetch_state) is not None:
                 before = state.paused, state.is_gate_closed, state.prefetch_until
                 is_suspended = self.is_suspended(now_ms) or partition in inactive
-                set_gate(one, self._isolation.active, is_suspended=is_suspended)
+                apply_delivery_conditions(one, self._isolation.active, is_suspended=is_suspended)
                 after = state.paused, state.is_gate_closed, state.prefetch_until
                 assert before == after, f"{partition} is unmarked, but its gate is out of date"
