@@ -71,8 +71,7 @@ def test_every_leased_record_is_delivered_once(seed):
             case "sort" if rng.random() < 0.2:
                 reader.sort()
             case "step":
-                reader.is_suspended = rng.random() < 0.1
-                reader.step(fetcher, ZERO, now_ms)
+                reader.step(fetcher, ZERO, now_ms, is_suspended=rng.random() < 0.1)
             case "request":
                 requests += fetcher.build_requests(now_ms, metadata_of(1))
             case "respond" if requests:

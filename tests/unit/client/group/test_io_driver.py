@@ -25,6 +25,16 @@ from tests.unit.client.agent_world import AgentWorld
 ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
 
 
+class RevokedPartition:
+    is_revocation_reported = False
+
+    def __init__(self, partition):
+        self.partition = partition
+
+    def on_revocation_reported(self):
+        self.is_revocation_reported = True
+
+
 class World(AgentWorld):
     """A driver around a scripted stub of the group core."""
 
@@ -120,7 +130,7 @@ def test_callbacks_run_in_order_before_a_partition_is_released() -> None:
     world = World()
     reported: list[object] = []
     partitions = [
-        SimpleNamespace(partition=each, is_revocation_reported=False) for each in (ONE, ZERO)
+        RevokedPartition(each) for each in (ONE, ZERO)
     ]
     callbacks = Callbacks(
         lambda which: reported.append(("in", which, is_locked(world))),
@@ -141,7 +151,7 @@ def test_callbacks_run_in_order_before_a_partition_is_released() -> None:
 
 def test_callback_exception_propagates_without_delaying_the_release() -> None:
     world = World()
-    assigned = SimpleNamespace(partition=ZERO, is_revocation_reported=False)
+    assigned = RevokedPartition(ZERO)
 
     def fail(_which: list[TopicPartition]) -> None:
         raise ValueError("mine")

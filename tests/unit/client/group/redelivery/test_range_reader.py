@@ -43,11 +43,11 @@ class World:
         for one in ranges:
             self.reading.add(Redelivery(*one))
 
-    def take(self, most: int = 1_000) -> list[tuple[int, int]]:
+    def take(self, most: int = 1_000, *, is_suspended=False) -> list[tuple[int, int]]:
         found: list[tuple[int, int]] = []
         for _ in range(20):
             self.now_ms += 2_000
-            self.reading.step(self.fetcher, ZERO, 0)
+            self.reading.step(self.fetcher, ZERO, 0, is_suspended=is_suspended)
             for request in self.fetcher.build_requests(self.now_ms, metadata_of(1)):
                 self.fetches += 1
                 self.fetcher.on_response(request, self.leader.answer(request), self.now_ms)
@@ -133,9 +133,7 @@ def test_range_deleted_by_retention_raises_no_error() -> None:
 def test_nothing_is_delivered_while_suspended() -> None:
     world = World()
     world.want((5, 6, 2))
-    world.reading.is_suspended = True
-    assert world.take() == []
-    world.reading.is_suspended = False
+    assert world.take(is_suspended=True) == []
     assert world.take() == [(5, 2)]
 
 
