@@ -129,9 +129,7 @@ def test_waiting_threads_are_woken_when_the_core_asks() -> None:
 def test_callbacks_run_in_order_before_a_partition_is_released() -> None:
     world = World()
     reported: list[object] = []
-    partitions = [
-        RevokedPartition(each) for each in (ONE, ZERO)
-    ]
+    partitions = [RevokedPartition(each) for each in (ONE, ZERO)]
     callbacks = Callbacks(
         lambda which: reported.append(("in", which, is_locked(world))),
         lambda which: reported.append(

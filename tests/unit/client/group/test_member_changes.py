@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ringlog.client.errors import Busy
+from ringlog.client.errors import Busy, FencedMember
 from ringlog.client.group.joining.membership import Revoked
 from ringlog.client.protocol.groups import Grant, LedgerView
 from tests.unit.client.group.group_world import ZERO, GroupWorld, joined
@@ -31,6 +31,21 @@ def test_owner_rereads_a_partition_after_an_offset_reset(unsettled: int) -> None
     world.run(100)
     settled = Counter([*range(unsettled, 5), 1, 2, 3, 4])
     assert world.coordinator.ledger().acks == settled
+
+
+def test_a_reset_is_noticed_if_a_refused_ack_precedes_its_grant() -> None:
+    """The new offset is among the polled records, so only the refusal shows that it is a reset."""
+    world, client = joined(5)
+    records = client.take()
+    world.coordinator.settle_errors.append(FencedMember("the group was reset"))
+    client.ack(records[0])
+    world.run(100)
+    client.handle_events()
+    assert ZERO not in client.core.partitions
+    world.coordinator.reset(2)
+    world.run(5_000)
+    assert client.core.partitions[ZERO].committed == 2
+    assert client.core.partitions[ZERO].ignores_commit(5)
 
 
 def test_altered_retry_order_applies_to_assigned_partitions() -> None:
