@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any, TypeVar
 
+from ringlog._logs import contain_errors
 from ringlog.celery.options import Options
 from ringlog.client import (
     Admin,
@@ -34,7 +35,7 @@ RETRY_WAIT_S = 0.25
 """How long later calls wait. Their sum over kombu's retries must leave `delay` under 10 s."""
 OUTAGE_EXPIRY_S = 10
 
-log = logging.getLogger("ringlog.celery")
+log = contain_errors(logging.getLogger("ringlog.celery"))
 
 T = TypeVar("T")
 

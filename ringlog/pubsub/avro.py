@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from ringlog._logs import contain_errors
 from ringlog.client.errors import RinglogError
 from ringlog.pubsub.codec import Codec
 from ringlog.pubsub.config import Config
@@ -17,7 +18,7 @@ BACKENDS = ("ringlog", "kafka")
 _FETCH_WAIT_S = 1.0
 """How long a consumer blocks for a schema. Other consumers may share its thread."""
 
-log = logging.getLogger("ringlog.pubsub")
+log = contain_errors(logging.getLogger("ringlog.pubsub"))
 
 
 class SchemaUnavailable(ConnectionError):

@@ -5,11 +5,12 @@ import math
 from collections import deque
 from collections.abc import Callable, Mapping
 
+from ringlog._logs import contain_errors
 from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import new_condition
 from ringlog.pubsub.workers import Workers
 
-log = logging.getLogger(__name__)
+log = contain_errors(logging.getLogger(__name__))
 
 _MAX_BYTES = 16 << 20
 _OVERHEAD_BYTES = 1024

@@ -6,11 +6,12 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import Generic, TypeVar
 
+from ringlog._logs import contain_errors
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub.errors import Closed
 from ringlog.pubsub.workers import Workers
 
-log = logging.getLogger(__name__)
+log = contain_errors(logging.getLogger(__name__))
 
 E = TypeVar("E")
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ringlog._extras import install_command
+from ringlog._logs import contain_errors
 from ringlog.client import InvalidArgument
 from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.connection import Connection
@@ -21,7 +22,7 @@ from ringlog.queue.store import Store, check_int
 if TYPE_CHECKING:
     from ringlog.queue.lance_store import LanceStore
 
-_log = logging.getLogger("ringlog.queue")
+_log = contain_errors(logging.getLogger("ringlog.queue"))
 
 Location = str | os.PathLike[str]
 

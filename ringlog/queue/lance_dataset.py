@@ -16,6 +16,7 @@ from pathlib import Path
 import lance
 import pyarrow as pa
 
+from ringlog._logs import contain_errors
 from ringlog.client import InvalidArgument
 from ringlog.client.topic_identity import QueueIdentity
 from ringlog.client.topic_info import TopicInfo
@@ -23,7 +24,7 @@ from ringlog.queue.lance_columns import OWN_COLUMNS, convert, extras_of, to_tabl
 from ringlog.queue.store import Entry
 from ringlog.storage.fs.cross_platform import locked
 
-_log = logging.getLogger("ringlog.queue")
+_log = contain_errors(logging.getLogger("ringlog.queue"))
 
 _TOPIC_UUID = b"ringlog.topic_uuid"
 _EPOCH = b"ringlog.epoch"

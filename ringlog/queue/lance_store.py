@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from ringlog._logs import contain_errors
 from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.connection import Connection
 from ringlog.queue.lance_dataset import Dataset
 from ringlog.queue.log_store import LogStore
 from ringlog.queue.store import Row
 
-_log = logging.getLogger("ringlog.queue")
+_log = contain_errors(logging.getLogger("ringlog.queue"))
 
 _ROWS_PER_COMMIT = 20_000
 

@@ -1,6 +1,7 @@
 """Dead letters are logged as errors, so that error trackers report them."""
 
 import asyncio
+import importlib
 import logging
 import threading
 from contextlib import contextmanager
@@ -266,3 +267,12 @@ def test_an_error_of_a_callback_that_a_failure_has_scheduled_is_logged(broker):
     with handling_errors(emit, logging.WARNING):
         asyncio.run(main())
     assert "the client failed" in messages
+
+
+@pytest.mark.parametrize(
+    "module", ["celery.link", "pubsub.link", "queue.backends", "schemas.wire", "_outbox.relay"]
+)
+def test_the_other_apis_contain_a_log_handlers_exception_too(module, capsys):
+    with handling_errors(raising(OSError("the log's disk is full"))):
+        importlib.import_module(f"ringlog.{module}").log.error("an entry")
+    assert "the log's disk is full" in capsys.readouterr().err
