@@ -43,10 +43,25 @@ def test_dlq_show_counts_all_reasons_and_gives_each_letter_one_line(broker, scre
     shown = screen("dlq show orders billing")
     assert shown.lines[0] == "150 dead letters of orders in group billing"
     assert shown.text.count("OperationalError") == 1
-    assert shown.rows[3][:4] == ["#1", "140", "140", "OperationalError:"]
-    assert ["#2", "10", "10", "card", "declined"] in shown.rows
+    in_view = shown.rows[-23:]
+    assert shown.rows[0] in in_view
+    assert ["#1", "140", "140", "OperationalError:"] in [row[:4] for row in in_view]
+    assert ["#2", "10", "10", "card", "declined"] in in_view
     assert re.findall(r"^0@(\d+) ", shown.text, re.MULTILINE) == [str(n) for n in range(100)]
-    assert len(shown.lines) < 116
+    assert len(shown.lines) < 118
+    short = screen("dlq show orders billing --max-records 5")
+    assert short.rows[3][:2] == ["#1", "140"]
+    assert len(short.lines) < 24
+
+
+def test_many_long_reasons_stay_in_view_together(broker, screen):
+    dead_letters(broker, 120, lambda offset: f"{chr(97 + offset % 12)} {OUTAGE}")
+    shown = screen("dlq show orders billing")
+    assert shown.lines[0] in shown.lines[-23:]
+
+
+def test_a_redrives_warning_splits_no_groups_name(shop, screen):
+    assert "mail;" in screen("dlq redrive orders billing --dry-run").text.split()
 
 
 def test_reasons_that_differ_in_ids_are_counted_together(broker, screen):
@@ -55,7 +70,7 @@ def test_reasons_that_differ_in_ids_are_counted_together(broker, screen):
 
     dead_letters(broker, 30, reason_of)
     shown = screen("dlq show orders billing")
-    assert [" ".join(row) for row in shown.rows[3:6]] == [
+    assert [" ".join(row) for row in shown.rows[-5:-2]] == [
         "#1 28 28 no order * of * in db1",
         "#2 1 1 HTTP 404",
         "#3 1 1 HTTP 405",
@@ -178,6 +193,23 @@ def test_a_table_fits_and_splits_no_word(columns, name, monkeypatch):
     assert max(map(cell_len, lines)) <= columns
     words = " ".join(lines).split()
     assert all(words.count(word) == 2 for cell in row for word in str(cell).split())
+
+
+def test_a_long_name_in_the_last_column_leaves_the_other_rows_on_one_line(monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    head = ("group", "state", "mode", "members", "lag", "dead letters", "topics")
+    dlq = "shop.orders.invoicing-europe.dlq"
+    rows = [
+        ("invoicing-europe.redrive", "empty", "exclusive", 0, 5000, 0, dlq),
+        ("mail", "empty", "ordered", 0, 5000, 0, "shop.orders"),
+    ]
+    lines = layout.table_lines(head, rows)
+    assert max(map(cell_len, lines)) <= 80
+    assert [line.split() for line in lines[-3:]] == [
+        list(map(str, rows[0][:-1])),
+        [dlq],
+        list(map(str, rows[1])),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,9 @@ _MOST_REASONS = 8
 _MOST_VARIANTS = 3
 """Up to this many similar reasons, such as `HTTP 404` and `HTTP 500`, are listed separately."""
 _REASON_LINES = 4
+_REASON_COLUMNS = ("", "count", "pending", "reason")
+_OTHER_LINES = 9
+"""Room on the screen for the headings, blank lines, closing hints and the shell's next prompt."""
 _SHOWN_BYTES = 400
 """More of a key or value than a line can show."""
 
@@ -31,7 +34,11 @@ class _Reason(NamedTuple):
 def print_overview(
     heading: str, counted_letters: Sequence[DeadLetter], listed: Sequence[DeadLetter]
 ) -> None:
-    """Print each reason once with its count, and then a line for each letter in `listed`."""
+    """Print each reason once with its count, and a line for each letter in `listed`.
+
+    The reasons come first if everything fits the screen. Otherwise they come last, because the
+    end of the output is what stays in view.
+    """
     by_text = defaultdict[str, list[DeadLetter]](list)
     for letter in counted_letters:
         by_text[letter.reason].append(letter)
@@ -47,25 +54,37 @@ def print_overview(
         rows.append((f"#{number}", letters_of(list(reason.variants)), reason.text))
     if rare := [text for text in by_text if text not in labels]:
         rows.append(("", letters_of(rare), counted(len(rare), "other reason")))
+    table = _reason_table(rows)
+    table_height = len(layout.table_lines(_REASON_COLUMNS, table))
     layout.print_heading(heading)
+    if table_height + len(listed) + _OTHER_LINES <= layout.height():
+        layout.print_table(_REASON_COLUMNS, table)
+        _print_lines(listed, labels)
+    else:
+        _print_lines(listed, labels)
+        layout.print_table(_REASON_COLUMNS, table, heading)
+    layout.start_section()
+    layout.print_text(f"--record {record_id(listed[0])} shows that dead letter in full")
+
+
+def _reason_table(
+    rows: Sequence[tuple[str, list[DeadLetter], str]],
+) -> list[tuple[str, int, int, str]]:
+    """Count each reason's letters, and shorten the reasons until they fit the screen together."""
     room = layout.width() - len("#1  1000000  pending  ")
-    layout.print_table(
-        ("", "count", "pending", "reason"),
-        [
+    for most_lines in range(_REASON_LINES, 0, -1):
+        table = [
             (
                 label,
                 len(letters),
                 sum(not letter.redriven for letter in letters),
-                layout.summary(text or "(none)", room, _REASON_LINES),
+                layout.summary(text or "(none)", room, most_lines),
             )
             for label, letters, text in rows
-        ],
-    )
-    _print_lines(listed, labels)
-    layout.start_section()
-    if len(listed) > layout.height() // 2:
-        layout.print_text("the reasons are above this list; --max-records 5 keeps them in view")
-    layout.print_text(f"--record {record_id(listed[0])} shows that dead letter in full")
+        ]
+        if len(layout.table_lines(_REASON_COLUMNS, table)) + _OTHER_LINES <= layout.height():
+            break
+    return table
 
 
 def _print_lines(letters: Sequence[DeadLetter], labels: dict[str, str]) -> None:

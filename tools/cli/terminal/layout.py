@@ -20,6 +20,8 @@ _GAP = "  "
 _ELLIPSIS = "..."
 _LEAST_CLIPPED = 6
 """A clipped column keeps at least this width."""
+_NAMES_AT_ENDS = 2
+"""The first and the last cell can leave their row. Other cells must remain to keep it a table."""
 _HAS_PRINTED = "ringlog.has_printed"
 
 
@@ -125,7 +127,8 @@ def _lay_out(
 
     1. Side by side. The widest columns are wrapped or clipped as far as necessary.
     2. The same, but a long name in the first column gets a line of its own, as in `df`.
-    3. Each row as a list of `name: value` lines.
+    3. The same, and a long name in the last column gets a line of its own too.
+    4. Each row as a list of `name: value` lines.
     """
     cells = [[escape_text(str(cell)) for cell in row] for row in rows]
     by_column = list(zip(columns, *cells, strict=True))
@@ -140,8 +143,11 @@ def _lay_out(
     if sum(least) > room and clipped:
         room = sum(least)  # a list of hundreds of rows is worse than lines that are too long
     elif sum(least) > room:
+        first = max(1, cell_len(columns[0]))
+        if room - sum(least[1:]) < first and columns[-1] and len(columns) > _NAMES_AT_ENDS:
+            least[-1] = max(cell_len(columns[-1]), room - sum(least[:-1]))
         left = room - sum(least[1:])
-        if left < max(1, cell_len(columns[0])):
+        if left < first:
             return _Table([], _stacked(columns, cells))
         least[0] = max(size for size in map(cell_len, by_column[0]) if size <= left)
         widths[0] = least[0]
@@ -162,12 +168,16 @@ def _row_lines(row: Sequence[str], widths: Sequence[int], is_clipped: Sequence[b
     if not is_clipped[0] and _longest_word(row[:1]) > widths[0]:
         lines = wrap(row[0], width())
         row = ["", *row[1:]]
+    below: list[str] = []
+    if not is_clipped[-1] and _longest_word(row[-1:]) > widths[-1]:
+        below = [" " * (width() - cell_len(one)) + one for one in wrap(row[-1], width())]
+        row = [*row[:-1], ""]
     pieces = [
         [clip(text, size)] if may_clip else wrap(text, size)
         for text, size, may_clip in zip(row, widths, is_clipped, strict=True)
     ]
     padded = (map(set_cell_size, parts, widths) for parts in zip_longest(*pieces, fillvalue=""))
-    return lines + [_GAP.join(parts).rstrip(" ") for parts in padded]
+    return lines + [_GAP.join(parts).rstrip(" ") for parts in padded] + below
 
 
 def _stacked(columns: Sequence[str], cells: Sequence[Sequence[str]]) -> list[str]:
