@@ -133,6 +133,39 @@ def test_a_context_replaces_the_address_and_the_key_of_the_environment(
         assert "'secret'" not in in_terminal("topic", "describe", "secrets", *as_anna, **shell).text
 
 
+def test_removing_a_key_or_a_password_asks(piped, tmp_path):
+    keys = tmp_path / "keys"
+    assert piped("keys", "init", keys).code == 0
+    admin_key = str(keys / "admin.key")
+    with (
+        LocalBroker(broker_key=str(keys / "broker.key"), credentials=admin_key) as secured,
+        Admin(secured.address, credentials=admin_key) as admin,
+    ):
+        piped(
+            "context", "add", "prod", "-b", secured.address, "--credentials", admin_key, "--confirm"
+        )
+
+        def user(*arguments, typed=""):
+            return piped("user", *arguments, "--context", "prod", typed=typed).code
+
+        assert user("add", "anna", "--out", tmp_path / "1.key") == 0
+        assert user("rotate", "anna", "--out", tmp_path / "2.key") == 0
+        assert user("password", "anna", "--generate") == 0
+        assert user("password", "anna", "--generate", "--keep-old") == 0
+        for line in (
+            ("rotate", "anna", "--finish"),
+            ("rotate", "anna", "--finish", "--out", tmp_path / "3.key"),
+            ("password", "anna", "--finish"),
+            ("password", "anna", "--remove"),
+            ("remove", "anna"),
+        ):
+            before = admin.list_users()
+            assert user(*line, typed="n\n") == 1
+            assert admin.list_users() == before
+            assert user(*line, "--yes") == 0
+            assert admin.list_users() != before
+
+
 def test_every_command_that_takes_addresses_takes_a_context():
     for path, command in ALL.items():
         flags = {flag for option in command.params for flag in option.opts}
@@ -216,6 +249,8 @@ def test_other_deletions_ask_too(prod, shop, broker, tmp_path):
         "scheduled cancel orders a",
         "acl remove anna --topic orders --operations read",
         "backup reset",
+        "transaction abort billing-1",
+        "cluster refetch orders 0 0",
     ):
         code, _, err = prod(line, typed="n\n")
         assert (code, err.split()[0]) in {(1, "would"), (1, "the")}, err

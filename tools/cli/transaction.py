@@ -3,6 +3,7 @@
 import click
 import msgspec
 
+from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import print_json, print_table, say
 
@@ -49,6 +50,7 @@ def _names(names: list[str]) -> str:
 
 @command.command()
 @click.argument("transactional_id", metavar="ID")
+@yes_option
 @bootstrap_option
 def abort(transactional_id: str, bootstrap_servers: str | None) -> None:
     """Abort the open transaction of a transactional id, as if it had timed out.
@@ -58,6 +60,12 @@ def abort(transactional_id: str, bootstrap_servers: str | None) -> None:
     Example: ringlog transaction abort billing-1
     """
     with open_admin(bootstrap_servers) as admin:
+        confirm(
+            f"Abort the transaction of {transactional_id}?",
+            lambda: [
+                f"would discard the records and offsets that {transactional_id} has not committed"
+            ],
+        )
         was_open = admin.abort_transaction(transactional_id)
     if was_open:
         say(f"aborted the transaction of {transactional_id}")

@@ -14,6 +14,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.topic_info import NOT_THERE, PartitionInfo, TopicInfo
 from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.clusters.comparison import ComparedRange, Comparison, Digest
+from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import bar, print_json, print_text, say
@@ -139,6 +140,7 @@ def _as_json(topic: str, row: PartitionInfo, found: Comparison) -> dict[str, obj
 @click.argument("topic")
 @click.argument("partition", type=int)
 @click.argument("broker", type=int)
+@yes_option
 @bootstrap_option
 def refetch(topic: str, partition: int, broker: int, bootstrap_servers: str | None) -> None:
     """Discard BROKER's replica and copy it again from the leader.
@@ -150,6 +152,12 @@ def refetch(topic: str, partition: int, broker: int, bootstrap_servers: str | No
     Example: ringlog cluster refetch orders 3 2
     """
     with open_admin(bootstrap_servers) as admin:
+        confirm(
+            f"Discard this replica of {topic}-{partition}?",
+            lambda: [
+                f"would delete {topic}-{partition} on broker {broker}, and copy it from the leader"
+            ],
+        )
         admin.refetch_replica(topic, partition, broker)
     describe = shell_command("ringlog topic describe", topic)
     say(f"broker {broker} is refetching {topic}-{partition}; see {describe}")

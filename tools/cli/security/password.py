@@ -7,6 +7,7 @@ import click
 
 from ringlog.client.protocol.passwords import MAX_LENGTH
 from ringlog.storage.shell import shell_command
+from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.options import bootstrap_option, open_admin
 from ringlog.tools.cli.output import say
 
@@ -17,6 +18,7 @@ from ringlog.tools.cli.output import say
 @click.option("--remove", is_flag=True, help="Remove the password. The user's key keeps working.")
 @click.option("--keep-old", is_flag=True, help="Keep accepting the old password until --finish.")
 @click.option("--finish", is_flag=True, help="Stop accepting the passwords that --keep-old kept.")
+@yes_option
 @bootstrap_option
 def command(
     name: str,
@@ -44,11 +46,20 @@ def command(
         raise click.UsageError("--remove and --finish cannot be combined with other changes")
     if finish:
         with open_admin(bootstrap_servers) as admin:
+            confirm(
+                f"Remove the old passwords of user {name}?",
+                lambda: [f"would lock out the Kafka clients that use an old password of {name}"],
+            )
             admin.remove_old_passwords(name)
         say(f"user {name} now has only its newest password")
         return
     password = None if remove else secrets.token_hex(20) if generate else _read_password()
     with open_admin(bootstrap_servers) as admin:
+        if remove:
+            confirm(
+                f"Remove the password of user {name}?",
+                lambda: [f"would lock out the Kafka clients that use a password of {name}"],
+            )
         admin.set_password(name, password, keep_old=keep_old)
     if generate:
         click.echo(password)

@@ -74,6 +74,7 @@ def add(
 @click.argument("name")
 @click.option("--out", type=FILE, help="The new key file. It must not exist.")
 @click.option("--finish", is_flag=True, help="Stop accepting all but the user's newest key.")
+@yes_option
 @bootstrap_option
 def rotate(name: str, out: Path | None, bootstrap_servers: str | None, *, finish: bool) -> None:
     """Replace a user's key without downtime.
@@ -93,6 +94,12 @@ def rotate(name: str, out: Path | None, bootstrap_servers: str | None, *, finish
                 f"user {name!r} does not exist, or you may not see it",
                 hint="list the users with ringlog user list",
             )
+        old_keys = counted(len(keys if out else keys[:-1]), "old key")
+        if finish:
+            confirm(
+                f"Remove the old keys of user {name}?",
+                lambda: [f"would stop accepting {old_keys} of {name}"],
+            )
         if out is None:
             admin.alter_user(name, public_keys=keys[-1:])
         else:
@@ -100,7 +107,7 @@ def rotate(name: str, out: Path | None, bootstrap_servers: str | None, *, finish
                 admin.alter_user(name, public_keys=[*([] if finish else keys), public_key])
             say(f"wrote {out}")
     if finish:
-        say(f"stopped accepting {counted(len(keys if out else keys[:-1]), 'old key')} of {name}")
+        say(f"stopped accepting {old_keys} of {name}")
     else:
         say(f"once it is in use, run: {shell_command('ringlog user rotate', name, finish=True)}")
 
