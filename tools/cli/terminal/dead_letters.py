@@ -72,7 +72,8 @@ def _reason_table(
 ) -> list[tuple[str, int, int, str]]:
     """Count each reason's letters, and shorten the reasons until they fit the screen together."""
     room = layout.width() - len("#1  1000000  pending  ")
-    for most_lines in range(_REASON_LINES, 0, -1):
+    most_lines = _REASON_LINES
+    while True:
         table = [
             (
                 label,
@@ -82,9 +83,10 @@ def _reason_table(
             )
             for label, letters, text in rows
         ]
-        if len(layout.table_lines(_REASON_COLUMNS, table)) + _OTHER_LINES <= layout.height():
-            break
-    return table
+        height = len(layout.table_lines(_REASON_COLUMNS, table)) + _OTHER_LINES
+        if height <= layout.height() or most_lines == 1:
+            return table
+        most_lines -= 1
 
 
 def _print_lines(letters: Sequence[DeadLetter], labels: dict[str, str]) -> None:
