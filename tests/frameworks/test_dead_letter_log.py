@@ -270,9 +270,16 @@ def test_an_error_of_a_callback_that_a_failure_has_scheduled_is_logged(broker):
 
 
 @pytest.mark.parametrize(
-    "module", ["celery.link", "pubsub.link", "queue.backends", "schemas.wire", "_outbox.relay"]
+    ("module", "logger"),
+    [
+        ("celery.link", "log"),
+        ("pubsub.link", "log"),
+        ("queue.backends", "_log"),
+        ("schemas.wire", "log"),
+        ("_outbox.relay", "log"),
+    ],
 )
-def test_the_other_apis_contain_a_log_handlers_exception_too(module, capsys):
+def test_the_other_apis_contain_a_log_handlers_exception_too(module, logger, capsys):
     with handling_errors(raising(OSError("the log's disk is full"))):
-        importlib.import_module(f"ringlog.{module}").log.error("an entry")
+        getattr(importlib.import_module(f"ringlog.{module}"), logger).error("an entry")
     assert "the log's disk is full" in capsys.readouterr().err
