@@ -107,6 +107,7 @@ raise SystemExit(pytest.main())
         ("test_small_batches", 1_500),
         ("test_runs", 500),
         ("test_files", 500),
+        ("test_gaps", 500),
         ("test_checksum", 200),
     ],
 )

@@ -110,6 +110,11 @@ def ack(_rng):
             fast_ack(consumer, record)
 
 
+def open_marks(_rng):
+    for last in (ClientRecord(NAME, 0, 1002), ClientRecord(NAME, 0, 1003), VALUE) * ROUNDS:
+        speedups.open_marks(ClientRecord, [ClientRecord(NAME, 0, 1000), last], 1000, bytearray(3))
+
+
 def call_method(_rng):
     for append in (accept, lambda *_: None, None) * ROUNDS:
         bound = Producer(append).send
@@ -130,6 +135,7 @@ def call_method(_rng):
         runs,
         is_plain,
         ack,
+        open_marks,
         call_method,
     ],
 )
