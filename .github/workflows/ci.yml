@@ -105,7 +105,7 @@ jobs:
       - run: grep -E '^ +(duckdb|gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
       - run: pip install wheelhouse/*-abi3-*.whl -r tests.txt
       - run: rm -r ringlog # or Python would import the sources
-      - run: python -m tests.platforms.client_tests -q
+      - run: python -m tests.compat.platforms.client_tests -q
 
   macos: # the README's two commands, with Apple's bash 3.2
     runs-on: macos-latest
@@ -138,4 +138,4 @@ jobs:
       - run: grep -E '^ +(gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
       - run: apk add gcc musl-dev && pip install lz4 -r tests.txt
       # DuckDB has no wheels for musl.
-      - run: python -m tests.platforms.client_tests -q --ignore tests/unit/client/tables/test_libraries.py
+      - run: python -m tests.compat.platforms.client_tests -q --ignore tests/unit/client/tables/test_libraries.py

@@ -25,8 +25,8 @@ from ringlog.client.protocol.messages import Message, ProduceResponse
 from ringlog.storage.types import Buffer
 from tests.cluster.test_producer_broker import records_of
 from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.looped import looped
 from tests.fixtures.processes import CliBroker
-from tests.looped import looped
 
 WAIT_TIMEOUT_S = 20
 

@@ -7,7 +7,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
-from tests.console.conftest import Browser
+from tests.features.console.conftest import Browser
 from tests.fixtures.console import console_for
 from tests.fixtures.waiting import until
 

@@ -4,11 +4,11 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, NotAuthorized
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.backup.conftest import site  # noqa: F401 a fixture
+from tests.features.backup.conftest import site  # noqa: F401 a fixture
+from tests.features.security.test_acls import dead_letter
+from tests.features.security.test_shared_cluster import work_off
 from tests.fixtures.clusters import LONG_SESSION, wait_for_brokers
 from tests.fixtures.secured import SecuredBroker
-from tests.security.test_acls import dead_letter
-from tests.security.test_shared_cluster import work_off
 
 # ruff: noqa: F811
 

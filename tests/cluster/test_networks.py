@@ -14,6 +14,7 @@ from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.cluster import sandbox
 from tests.cluster.test_redirects import REQUESTS
+from tests.features.kafka.wire import Wire
 from tests.fixtures.clusters import LONG_SESSION, PARTITIONS, make_topic, read, send, status_of
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.paths import ROOT
@@ -21,7 +22,6 @@ from tests.fixtures.processes import environment, ringlog
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.wire_client import WireClient
-from tests.kafka.wire import Wire
 
 
 def free_address():

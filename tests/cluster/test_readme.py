@@ -1,6 +1,6 @@
 """Test the quickstart, and the examples that need signals or several hosts.
 
-tests/manual runs the other examples.
+tests/repo/manual runs the other examples.
 """
 
 import os

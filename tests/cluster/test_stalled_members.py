@@ -7,8 +7,8 @@ import sys
 
 import pytest
 
-from tests.features.consumer_group import GROUP, TOPIC, wait_for_group
 from tests.fixtures.clients import make_topic
+from tests.fixtures.consumer_group import GROUP, TOPIC, wait_for_group
 
 WORKER = """
 import asyncio, ctypes, sys

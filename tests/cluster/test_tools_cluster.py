@@ -17,12 +17,12 @@ from ringlog.client.admin.sync import Admin
 from ringlog.tools.launch.cluster_command import ClusterRun
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import is_free
+from tests.features.kafka.clients import produce
 from tests.fixtures.clusters import free_base_port
 from tests.fixtures.paths import ROOT
 from tests.fixtures.software import ZOOKEEPER, needs
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
-from tests.kafka.clients import produce
 
 pytestmark = needs(*ZOOKEEPER)
 

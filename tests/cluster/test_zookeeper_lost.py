@@ -14,6 +14,7 @@ from ringlog.client.errors import RegistryLost
 from ringlog.client.protocol.messages import ApiKey, MetadataRequest, MetadataResponse
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.traffic import Traffic
+from tests.features.kafka.wire import Wire
 from tests.fixtures.clusters import (
     FAIL_FAST_S,
     PARTITIONS,
@@ -36,7 +37,6 @@ from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import WireClient
 from tests.fixtures.zookeeper import ZooKeeperProcess, zookeeper_client
-from tests.kafka.wire import Wire
 
 
 @pytest.mark.parametrize(

@@ -18,11 +18,11 @@ import ringlog
 from ringlog.client import Admin, BatchProducer, Consumer, Credentials, NotAuthorized, ReadOnly
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.compat import sample_data
+from tests.features.kafka import clients as kafka
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.mirror import mirroring
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka import clients as kafka
 
 SECRET_KEY, PASSWORD = "5a" * 32, "only a sample"
 TOPICS = ["rows", "rows.offsets.trainer", "shop"]

@@ -24,10 +24,10 @@ from ringlog.pubsub import dead_letter_topic, get_pubsub
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.compat import sample_data
+from tests.features.kafka import clients as kafka
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.schema_registry import Rest, record, registry_for
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka import clients as kafka
 
 TOPICS = []
 """What this adds to the directory of `sample_data`: nothing, because it has its own."""

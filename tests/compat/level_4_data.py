@@ -18,14 +18,14 @@ import ringlog.celery  # noqa: F401 registers the transport
 from ringlog.archive.selection import find_archive
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.cli import main
-from tests.backup.workloads import values
 from tests.compat import sample_data
+from tests.faults.journal import test_real_files as journal_files
+from tests.features.backup.workloads import values
+from tests.features.kafka import share
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.transactions.raw import RawProducer
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.journal import test_real_files as journal_files
-from tests.kafka import share
-from tests.kafka.wire import KafkaBroker
-from tests.transactions.raw import RawProducer
 
 TOPICS = []
 """What this adds to the directory of `sample_data`: nothing, because it has its own."""

@@ -17,9 +17,9 @@ from unittest import mock
 from ringlog.client import Admin, Consumer, ImportJob
 from ringlog.queue import PulsingBackend
 from ringlog.tools.cli import main
-from tests.backup.workloads import values
 from tests.compat import sample_data
 from tests.compat.level_4_data import KEPT
+from tests.features.backup.workloads import values
 from tests.fixtures.broker import InProcessBroker
 
 TOPICS = []

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from ringlog.client import Admin
 from ringlog.tools.cli import main
-from tests.backup.workloads import values
 from tests.compat import sample_data
 from tests.compat.level_4_data import KEPT
+from tests.features.backup.workloads import values
 from tests.fixtures.broker import InProcessBroker
 
 TOPICS = []

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.tools.cli import main
-from tests.backup.workloads import values
 from tests.compat import sample_data
 from tests.compat.level_4_data import KEPT
+from tests.features.backup.workloads import values
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 

@@ -16,12 +16,12 @@ from pathlib import Path
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.idempotency import idempotent
 from ringlog.tools.cli import main
-from tests.backup.workloads import values
 from tests.compat import sample_data
 from tests.compat.level_4_data import KEPT
 from tests.compat.level_8_data import without_owner
+from tests.features.backup.workloads import values
+from tests.features.outbox.shop import Shop
 from tests.fixtures.broker import InProcessBroker
-from tests.outbox.shop import Shop
 
 TOPICS = []
 """What this adds to the directory of `sample_data`: nothing, because it has its own."""

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from ringlog.client import Admin
 from ringlog.tools.cli import main
-from tests.backup.conftest import contents
-from tests.backup.test_restore import work
+from tests.features.backup.conftest import contents
+from tests.features.backup.test_restore import work
 from tests.fixtures import gaps
 from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker

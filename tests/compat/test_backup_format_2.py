@@ -12,11 +12,11 @@ from ringlog.client.protocol.mirror import Promotion
 from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.zookeeper import znodes
 from ringlog.tools.cli import main
-from tests.backup.conftest import Site
-from tests.backup.workloads import values
+from tests.features.backup.conftest import Site
+from tests.features.backup.workloads import values
+from tests.features.transactions.raw import RawProducer
 from tests.fixtures.archives import unpack
 from tests.fixtures.clients import make_topic
-from tests.transactions.raw import RawProducer
 
 ARCHIVE = Path(__file__).with_name("data_backup_2.tar.xz")
 

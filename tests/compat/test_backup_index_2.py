@@ -10,7 +10,7 @@ from pathlib import Path
 from ringlog.registry.backup_record import BackupRecord, Damage
 from ringlog.registry.zookeeper import znodes
 from ringlog.tools.cli import main
-from tests.backup.conftest import Site, contents, flip
+from tests.features.backup.conftest import Site, contents, flip
 from tests.fixtures import archives, gaps
 
 ARCHIVE = Path(__file__).with_name("data_backup_index_2.tar.xz")

@@ -12,7 +12,7 @@ import pytest
 
 from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.cli import main
-from tests.backup.conftest import Site
+from tests.features.backup.conftest import Site
 from tests.fixtures.archives import unpack
 from tests.fixtures.redrive_gaps import leave_gaps, pending
 

@@ -10,8 +10,8 @@ from ringlog.storage.records.batch import HEADER_SIZE, iter_batches, read_header
 from ringlog.storage.records.codec import decode_records, encode_body
 from ringlog.storage.records.compression import CODEC_GZIP, CODEC_ZSTD
 from ringlog.storage.records.gaps import thin_batch
-from tests.kafka.test_unreadable_batches import packed
-from tests.kafka.wire import KafkaBroker
+from tests.features.kafka.test_unreadable_batches import packed
+from tests.features.kafka.wire import KafkaBroker
 
 VALUE = bytes(5 << 20)
 

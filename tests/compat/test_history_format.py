@@ -14,9 +14,9 @@ from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.history import HistoryRecord, HistoryRow
 from ringlog.registry.model import RegistryState
 from ringlog.registry.zookeeper import znodes
-from tests.backup.conftest import Site, contents
 from tests.compat.test_backup_index_2 import unpacked
-from tests.tiering.conftest import create, fill, offload, rows, start, value_of, values_in
+from tests.features.backup.conftest import Site, contents
+from tests.features.tiering.conftest import create, fill, offload, rows, start, value_of, values_in
 
 ARCHIVE = Path(__file__).with_name("data_history_1.tar.xz")
 ZNODE = (

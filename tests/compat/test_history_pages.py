@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from ringlog.storage.fs.object_folder import ObjectFolder
-from tests.backup.conftest import Site, contents
 from tests.compat.test_backup_index_2 import unpacked
+from tests.features.backup.conftest import Site, contents
+from tests.features.tiering import conftest as tiering
+from tests.features.tiering.conftest import create, fill, offload, start, value_of, values_in
 from tests.fixtures import clients
-from tests.tiering import conftest as tiering
-from tests.tiering.conftest import create, fill, offload, start, value_of, values_in
 
 WHOLE_LISTS = Path(__file__).with_name("data_history_long_1.tar.xz")
 PAGES = Path(__file__).with_name("data_history_2.tar.xz")

@@ -6,12 +6,20 @@ import subprocess
 import pytest
 
 from ringlog.tools.broker_process import BrokerProcess
-from tests.backup.conftest import Site, contents
 from tests.compat.test_history_upgrade import SMALL_SPANS
 from tests.compat.test_mixed_versions import ROOT, RUN_CLI, python
 from tests.compat.test_mixed_versions import release as release
+from tests.features.backup.conftest import Site, contents
+from tests.features.tiering.conftest import (
+    create,
+    expire_all,
+    fill,
+    offload,
+    pages,
+    value_of,
+    values_in,
+)
 from tests.fixtures.waiting import until
-from tests.tiering.conftest import create, expire_all, fill, offload, pages, value_of, values_in
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 

@@ -6,15 +6,15 @@ import pytest
 
 from ringlog.archive.selection import find_archive
 from ringlog.tools.local_cluster import LocalCluster
-from tests.backup.conftest import contents
-from tests.backup.workloads import next_checkpoint
 from tests.compat.test_mixed_versions import ROOT, RUN_CLI, python
 from tests.compat.test_mixed_versions import links as links
 from tests.compat.test_mixed_versions import release as release
+from tests.features.backup.conftest import contents
+from tests.features.backup.workloads import next_checkpoint
+from tests.features.tiering.conftest import create, fill, offload, rounds_until, value_of, values_in
 from tests.fixtures.clusters import status_of, wait_for_brokers
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import until
-from tests.tiering.conftest import create, fill, offload, rounds_until, value_of, values_in
 
 pytestmark = [pytest.mark.cluster, pytest.mark.peers, pytest.mark.timeout(900)]
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from ringlog.client import Admin
 from ringlog.tools.cli import main
-from tests.backup.workloads import values
+from tests.features.backup.workloads import values
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 

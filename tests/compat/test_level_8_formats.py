@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.cli import main
-from tests.backup.workloads import values
+from tests.features.backup.workloads import values
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 

@@ -22,20 +22,20 @@ from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.launch.broker_process import BrokerFailed
 from ringlog.tools.launch.ports import free_port
 from ringlog.tools.local_cluster import LocalCluster
-from tests.backup.conftest import Site, contents
-from tests.backup.workloads import Rejects
 from tests.compat import sample_data
+from tests.faults.journal import test_real_files as journal_files
+from tests.features.backup.conftest import Site, contents
+from tests.features.backup.workloads import Rejects
+from tests.features.kafka import clients as kafka
+from tests.features.kafka import share
+from tests.features.kafka.wire import KafkaBroker, Wire
+from tests.features.metrics.scraping import get
 from tests.fixtures import clients, gaps, processes, redrive_gaps
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
 from tests.fixtures.mirror import mirroring
 from tests.fixtures.replicated_cluster import make_topic, transfer_leadership, wait_until_in_sync
 from tests.fixtures.waiting import until
-from tests.journal import test_real_files as journal_files
-from tests.kafka import clients as kafka
-from tests.kafka import share
-from tests.kafka.wire import KafkaBroker, Wire
-from tests.metrics.scraping import get
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
 

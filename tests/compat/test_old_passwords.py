@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from ringlog.broker.config.broker import ConfigError
+from tests.features.kafka.secured import SecuredKafkaBroker, log_in
 from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import kafka_tls
-from tests.kafka.secured import SecuredKafkaBroker, log_in
 
 ARCHIVE = Path(__file__).with_name("data_old_passwords.tar.xz")
 PASSWORDS = ("the old example", "the new example")

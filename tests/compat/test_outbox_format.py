@@ -5,7 +5,7 @@ from contextlib import closing
 
 from ringlog.idempotency import idempotent
 from ringlog.testing import LocalBroker
-from tests.outbox.shop import Shop
+from tests.features.outbox.shop import Shop
 
 DATABASE = """
 CREATE TABLE ringlog_outbox (

@@ -7,11 +7,11 @@ import sys
 import tarfile
 from pathlib import Path
 
+from tests.features.mirror.test_reconciling import catch_up, consume
 from tests.fixtures import gaps
 from tests.fixtures.archives import unpack
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair
-from tests.mirror.test_reconciling import catch_up, consume
 
 ARCHIVE = Path(__file__).with_name("data_recorded_deletions.tar.xz")
 

@@ -11,9 +11,9 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.tools.cli import main
+from tests.features.kafka import share
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.archives import unpack
-from tests.kafka import share
-from tests.kafka.wire import KafkaBroker
 
 ARCHIVE = Path(__file__).with_name("data_share_group.tar.xz")
 

@@ -15,10 +15,10 @@ from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.integrity.verify import verify_data_directory
 from ringlog.storage.records.codec import encode_batch
+from tests.features.transactions.raw import RawMember, RawProducer, call, committed, values
 from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
-from tests.transactions.raw import RawMember, RawProducer, call, committed, values
 
 ARCHIVE = Path(__file__).with_name("data_transactions.tar.xz")
 KEPT = {"retention.ms": "-1"}

@@ -1,4 +1,4 @@
-"""One broker process shared by these tests. It advertises the address of a faulty proxy."""
+"""One broker process that tests share. It advertises the address of a faulty proxy."""
 
 from collections.abc import Iterator
 
@@ -20,7 +20,7 @@ def way() -> Iterator[CuttingProxy]:
 def address(way: CuttingProxy, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """Yield the direct address of the shared broker, which tests must not stop."""
     made = BrokerProcess(
-        tmp_path_factory.mktemp("complaints"), ["--advertise", way.address], address=way.target
+        tmp_path_factory.mktemp("shared"), ["--advertise", way.address], address=way.target
     )
     try:
         made.start()

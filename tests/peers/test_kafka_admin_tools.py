@@ -8,9 +8,9 @@ import pytest
 from ringlog.client import Admin
 from ringlog.testing import LocalCluster
 from ringlog.tools.launch import peer_servers
+from tests.features.kafka.clients import produce
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
-from tests.kafka.clients import produce
 from tests.peers.test_kafka_clients import output_of
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]

@@ -11,13 +11,13 @@ import pytest
 from ringlog.client import Admin, Consumer
 from ringlog.testing import LocalBroker
 from ringlog.tools.launch import peer_servers
+from tests.features.kafka.secured import PASSWORD, SecuredKafkaBroker
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.queue.queues import install
+from tests.features.transactions import raw
 from tests.fixtures import gaps
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.wire_client import WireClient
-from tests.kafka.secured import PASSWORD, SecuredKafkaBroker
-from tests.kafka.wire import KafkaBroker
-from tests.queue.queues import install
-from tests.transactions import raw
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 

@@ -17,11 +17,11 @@ from ringlog.client import BatchProducer, Consumer, TopicExists
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
 from ringlog.tools.launch.signals import child_preexec_fn
+from tests.features.metrics.scraping import get, metrics_address, scrape_when
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import get, metrics_address, scrape_when
 from tests.repo.source_tree import ROOT
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]

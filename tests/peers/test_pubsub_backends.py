@@ -13,10 +13,10 @@ import pytest
 from ringlog.pubsub import get_pubsub
 from ringlog.pubsub.backends.kafka import KafkaBackend
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.features.pubsub import servers
+from tests.features.pubsub.conformance import Job, assert_drained, poll, receive, send, take
+from tests.features.pubsub.test_outside_backends import OutsideConformance
 from tests.fixtures.waiting import until
-from tests.pubsub import servers
-from tests.pubsub.conformance import Job, assert_drained, poll, receive, send, take
-from tests.pubsub.test_outside_backends import OutsideConformance
 
 with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
     import kafka  # uses deprecated parts of importlib.resources

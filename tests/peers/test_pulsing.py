@@ -10,8 +10,8 @@ import pytest
 
 import ringlog
 from ringlog.queue import PulsingBackend
+from tests.features.queue.queues import ids, install, rows, with_session
 from tests.fixtures import processes
-from tests.queue.queues import ids, install, rows, with_session
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 

@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.queue.queues import install
+from tests.features.transactions.raw import values
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker
-from tests.queue.queues import install
-from tests.transactions.raw import values
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 

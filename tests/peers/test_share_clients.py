@@ -7,9 +7,9 @@ import pytest
 from ringlog.client import Admin
 from ringlog.testing import LocalBroker
 from ringlog.tools.launch import peer_servers
+from tests.features.kafka import share
+from tests.features.kafka.wire import Wire
 from tests.fixtures.waiting import until
-from tests.kafka import share
-from tests.kafka.wire import Wire
 from tests.peers.test_kafka_clients import PROGRAMS, franz_go, output_of, tool
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from ringlog.tools.launch import downloads
-from tests.replay.conftest import site  # noqa: F401 a fixture
+from tests.features.replay.conftest import site  # noqa: F401 a fixture
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(1800)]
 

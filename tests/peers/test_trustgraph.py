@@ -15,7 +15,7 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.testing import LocalBroker
-from tests.pubsub.conformance import crashed
+from tests.features.pubsub.conformance import crashed
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster, pytest.mark.timeout(600)]
 

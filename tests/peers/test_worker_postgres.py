@@ -8,10 +8,10 @@ import sys
 import pytest
 
 from ringlog.client import Admin, BatchProducer
+from tests.features.worker.test_worker import Shop, logged
 from tests.fixtures.clients import make_topic
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
-from tests.kit.test_worker import Shop, logged
 
 pytestmark = pytest.mark.peers
 

@@ -10,7 +10,7 @@ from ringlog.storage.integrity.verify import verify_data_directory
 from ringlog.storage.log.producer_replay import PRODUCER_CACHES
 from ringlog.storage.records.codec import Record
 from ringlog.tools.simulator.disk.crash_images import CrashMode
-from tests.crash.log_harness import NAME
+from tests.faults.crash.log_harness import NAME
 from tests.fixtures.compaction import KeyedLog, batches_of, records_of, run_passes
 
 KEYS = st.sampled_from([b"", b"a", b"b", b"c", b"d", b"k" * 24, b"k" * 200, None])

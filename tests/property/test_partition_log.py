@@ -11,7 +11,7 @@ from ringlog.storage.log.config import LogConfig
 from ringlog.storage.types import Offset
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
-from tests.crash.log_harness import Harness, check, check_by_time, open_on
+from tests.faults.crash.log_harness import Harness, check, check_by_time, open_on
 
 fractions = st.floats(0, 1, allow_nan=False)
 

@@ -1,11 +1,11 @@
-"""Tests of the source mutations that `tests/mutation` generates."""
+"""Tests of the source mutations that `tests/runner/mutation` generates."""
 
 import ast
 from pathlib import Path
 
 import pytest
 
-from tests.mutation.mutations import Mutation, mutations_of, sample
+from tests.runner.mutation.mutations import Mutation, mutations_of, sample
 
 SOURCE = b'''"""Text 1."""
 

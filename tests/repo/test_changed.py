@@ -1,5 +1,6 @@
 """Which tests `tools/test changed` selects, in a small repository."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -15,12 +16,16 @@ FILES = {
     "storage/inner.py": "",
     "storage/outer.py": "from ringlog.storage import (\n    inner,\n)",
     "services/mirror/agent.py": "",
-    "tests/mirror/test_round.py": "",
+    "tests/features/mirror/test_round.py": "",
     "docs/sample.md": "",
     "registry/history.py": "",
-    "tests/tiering/test_expiry.py": "",
-    "tests/backup/conftest.py": "",
-    "tests/backup/test_round.py": "",
+    "tests/features/tiering/test_expiry.py": "",
+    "tests/features/backup/conftest.py": "",
+    "tests/features/backup/test_round.py": "",
+    "broker/reactor.py": "",
+    "tests/features/broker/test_fetch.py": "",
+    "tests/unit/broker/test_reactor.py": "",
+    "tests/unit/broker/test_timers.py": "",
     "tests/test_outer.py": "from ringlog.storage.outer import read",
     "tests/test_page.py": "PAGE = 'docs/sample.md'",
 }
@@ -53,9 +58,10 @@ def selected(tmp_path, monkeypatch, capsys):
     [
         ("storage/outer.py", "tests/test_outer.py"),
         ("storage/inner.py", "tests/test_outer.py"),
-        ("services/mirror/agent.py", "tests/mirror/test_round.py"),
-        ("registry/history.py", "tests/tiering/test_expiry.py"),
-        ("tests/backup/conftest.py", "tests/backup/test_round.py"),
+        ("services/mirror/agent.py", "tests/features/mirror/test_round.py"),
+        ("registry/history.py", "tests/features/tiering/test_expiry.py"),
+        ("tests/features/backup/conftest.py", "tests/features/backup/test_round.py"),
+        ("broker/reactor.py", "tests/unit/broker/test_reactor.py"),
         ("docs/sample.md", "tests/test_page.py"),
         ("tests/test_new.py", "tests/test_new.py"),
     ],
@@ -86,7 +92,8 @@ def test_an_unknown_revision_is_an_error(selected):
 
 
 def test_the_listed_tests_exist():
-    assert [name for name in (*CONVENTIONS, *FEATURES) if not (ROOT / name).exists()] == []
+    folders = [f"tests/{name}" for name in FEATURES]
+    assert [name for name in (*CONVENTIONS, *folders) if not (ROOT / name).exists()] == []
 
 
 @pytest.mark.usefixtures("selected")
@@ -101,3 +108,18 @@ def test_new_and_edited_tests_are_found(capsys):
         "tests/test_new.py::test_new",
         "tests/test_outer.py::TestA::test_edited",
     ]
+
+
+@pytest.mark.usefixtures("selected")
+def test_a_moved_test_is_not_an_edited_one(capsys):
+    Path("tests/test_outer.py").write_text("def test_same(): 1\n")
+    commit()
+    git("mv", "tests/test_outer.py", "tests/test_moved.py")
+    edited.main("HEAD")
+    assert capsys.readouterr().out == ""
+
+
+def test_contributing_names_each_top_level_folder():
+    page = (ROOT / "CONTRIBUTING.md").read_text()
+    folders = {path.parent.name for path in ROOT.glob("tests/*/__init__.py")}
+    assert set(re.findall(r"(?m)^\| `tests/(\w+)` \|", page)) == folders

@@ -1,4 +1,4 @@
-"""Tests of how `tests/mutation` classifies check results and orders test files."""
+"""Tests of how `tests/runner/mutation` classifies check results and orders test files."""
 
 import fcntl
 import math
@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.mutation import checks as checks_module
-from tests.mutation.checks import CheckResult, Checks, Outcome, rewrite
-from tests.mutation.nearness import FOLDERS, NEAR_S, Nearness, Order
 from tests.repo.source_tree import ROOT
+from tests.runner.mutation import checks as checks_module
+from tests.runner.mutation.checks import CheckResult, Checks, Outcome, rewrite
+from tests.runner.mutation.nearness import FOLDERS, NEAR_S, Nearness, Order
 
 FAILS_AND_HANGS = """
 import fcntl, subprocess, threading
@@ -37,7 +37,7 @@ def checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checks:
         "test_b.py": FAILS_AND_HANGS,
         "test_none.py": "",
     }
-    files["plugin.py"] = (ROOT / "tests/mutation/plugin.py").read_text()
+    files["plugin.py"] = (ROOT / "tests/runner/mutation/plugin.py").read_text()
     write(tmp_path / "copy", {**files, "pytest.ini": ""})
     return Checks(tmp_path / "copy", tmp_path)
 

@@ -147,7 +147,7 @@ def test_user_without_packages_runs_the_other_tests_and_gets_the_install_command
         scratch = tmp_path / "cache/ringlog" / clone_id
         scratch.mkdir(parents=True)
         (scratch / "bytecode").symlink_to(sys.pycache_prefix)
-    tests = ("features/test_ring_lookup.py", "features/test_broker_listing.py")
+    tests = ("features/broker/test_ring_lookup.py", "features/broker/test_broker_listing.py")
     done = machine.run("tools/test", *(str(ROOT / "tests" / name) for name in tests))
     assert done.returncode == 0, done.stdout + done.stderr
     reason, totals, *untested, command = done.stdout.split("/reports\n")[-1].splitlines()

@@ -29,8 +29,8 @@ def test_the_second_tier_has_what_the_first_leaves_out():
 
 
 def test_a_longer_name_is_another_test():
-    entries = ["tests/queue", "tests/test_a.py::test_ack"]
-    assert is_listed("tests/queue/test_b.py::test_get", entries)
+    entries = ["tests/features/queue", "tests/test_a.py::test_ack"]
+    assert is_listed("tests/features/queue/test_b.py::test_get", entries)
     assert is_listed("tests/test_a.py::test_ack[asyncio]", entries)
     assert not is_listed("tests/test_a.py::test_ack_twice", entries)
     assert not is_listed("tests/queues/test_b.py::test_get", entries)

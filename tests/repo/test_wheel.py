@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.manual.test_examples import PAGES, follow
+from tests.repo.manual.test_examples import PAGES, follow
 from tests.repo.test_packaging import copy_tree, install, run
 
 

@@ -21,24 +21,30 @@ CONVENTIONS = (
     "tests/repo/test_tidy.py",
 )
 FEATURES = {
-    "tests/ageing/": r"retention|expiry|idle",
-    "tests/backup/": r"^archive/|backup|restore",
-    "tests/bulk_sends/": r"^client/(tables/|producer/(bulk|tables))",
-    "tests/celery_transport/": r"celery",
-    "tests/crash/": r"^storage/",
-    "tests/failures/": r"^client/group/",
-    "tests/features/": r"^client/(admin|aio|consumer|fetch|producer)/",
-    "tests/frameworks/": r"frameworks|handler_context|worker_t|^tools/cli/worker/",
-    "tests/jobs/": r"^services/files/(?!export)|^tools/cli/records/(?!consume|export|output)",
-    "tests/kit/": r"^examples/|^ringlog/(testing|envelope|idempotency)|^tools/cli/worker/",
-    "tests/manual/": r"^README|^docs/(tutorial|guides/|operations/)|^tools/cli/(?!bench)",
-    "tests/native_transactions/": r"transaction",
-    "tests/platforms/": r"cross_platform|readers|compression|signals|^tools/(test|quick|env)",
-    "tests/replay/": r"replay|export|/tables/|/delta/",
-    "tests/simulation/": r"^replication/|^tools/simulator/",
-    "tests/tiering/": r"^(archive|registry|broker)/.*(histor|tier|catalogue|expiry|backup/)",
+    "compat/platforms": r"cross_platform|readers|compression|signals|^tools/(test|quick|env)",
+    "faults/ageing": r"retention|expiry|idle",
+    "faults/crash": r"^storage/",
+    "features/backup": r"^archive/|backup|restore",
+    "features/bulk_sends": r"^client/(tables/|producer/(bulk|tables))",
+    "features/celery_transport": r"celery",
+    "features/clients": r"^client/(admin|aio|network)/|^ringlog/envelope",
+    "features/consumer": r"^client/(aio|consumer|fetch|group)/|^ringlog/idempotency",
+    "features/dead_letters": r"dead_letter|redrive|dlq",
+    "features/failures": r"^client/group/",
+    "features/file_jobs": r"^services/files/(?!export)|cli/records/(?!consume|export|output)",
+    "features/frameworks": r"frameworks|handler_context|worker_t|^tools/cli/worker/",
+    "features/groups": r"^client/(consumer|group)/",
+    "features/kafka_import": r"import",
+    "features/producer": r"^client/aio/producer",
+    "features/replay": r"replay|export|/tables/|/delta/",
+    "features/testing_kit": r"^ringlog/testing",
+    "features/tiering": r"^(archive|registry|broker)/.*(histor|tier|catalogue|expiry|backup/)",
+    "features/transactions/native": r"transaction",
+    "repo/manual": r"^README|^examples/|^docs/(tutorial|guides/|operations/)|^tools/cli/(?!bench)",
+    "simulation": r"^replication/|^tools/simulator/",
 }
 """The sources that a folder tests through brokers and commands, which no import shows."""
+LAYERS = {"broker", "client", "registry", "replication", "services", "storage", "tools"}
 # Text is searched instead of syntax trees. That is quicker, and also finds `python -m` targets.
 DOTTED_NAME = re.compile(r"\b((?:ringlog|tests)(?:\.\w+)*)(?: import (\([^)]*\)|.*))?")
 
@@ -99,7 +105,9 @@ class Sources:
             found = self.nearest_tests({one for one in readers if one.is_relative_to("tests")})
         if path.parts[0] not in {"tests", "docs"}:
             found |= {test for test in self.tests if is_named_after(test, path)}
-            folders = tuple(one for one in FEATURES if re.search(FEATURES[one], str(path)))
+            folders = tuple(
+                f"tests/{one}/" for one in FEATURES if re.search(FEATURES[one], str(path))
+            )
             found |= {test for test in self.tests if str(test).startswith(folders)}
         return found
 
@@ -116,8 +124,13 @@ class Sources:
 
 
 def is_named_after(test, source):
-    """For `broker/backup/agent.py`: `tests/backup`, and `tests/unit/broker/backup/test_agent*`."""
-    is_feature = test.parts[1] in source.with_suffix("").parts and test.parts[1] != "cluster"
+    """Whether the test's folder, or a unit test's file, has the name of the source.
+
+    `broker/backup/agent.py` has `tests/features/backup` and `tests/unit/broker/backup/test_agent*`.
+    """
+    # A whole layer, such as `tests/unit/client` or `tests/features/broker`, is not near.
+    subjects = set(source.with_suffix("").parts) - LAYERS
+    is_feature = test.parent.name in subjects and len(test.parts) == 4
     return is_feature or str(test).startswith(f"tests/unit/{source.parent}/test_{source.stem}")
 
 

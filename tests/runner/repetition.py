@@ -14,7 +14,7 @@ EDITED_BUDGET_S = 20
 """Without `--repeat`, no further run of an edited test starts after this time."""
 SWITCH_INTERVALS_S = (0.005, 0.0005, 0.00005)
 """The runs take turns with these, so that threads interleave differently."""
-WITHOUT_BROKERS = tuple(f"tests/{name}/" for name in ("unit", "repo", "simulation", "crash"))
+WITHOUT_BROKERS = ("tests/unit/", "tests/repo/test_", "tests/simulation/", "tests/faults/crash/")
 
 _RUNS = pytest.StashKey[int]()
 

@@ -12,8 +12,8 @@ LINUX_ONLY = (
     "tests/cluster/test_benchmarks.py",
     "tests/cluster/test_networks.py",
     "tests/cluster/test_soak.py",
-    "tests/complaints/test_moved_brokers.py",
-    "tests/deploy/",
+    "tests/features/clients/test_moved_brokers.py",
+    "tests/repo/deploy/",
     "tests/unit/storage/fs/test_local.py",
 )
 """What the first tier skips on macOS, for want of /proc, `fdatasync` or 127.0.0.2."""

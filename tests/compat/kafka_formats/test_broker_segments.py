@@ -11,16 +11,16 @@ from pathlib import Path
 from ringlog.client import BatchProducer, Consumer
 from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Offset
-from tests.fixtures.broker import InProcessBroker
-from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.fixtures.wire_client import WireClient
-from tests.interop.foreign import (
+from tests.compat.kafka_formats.foreign import (
     CODEC_LZ4,
     CODEC_NONE,
     assert_all_read,
     write_with_aiokafka,
     write_with_kafka_python,
 )
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
+from tests.fixtures.wire_client import WireClient
 
 MIB = 1 << 20
 OUR_BATCHES = 1000

@@ -13,8 +13,8 @@ from ringlog.storage.records.batch import check_for_append, read_header
 from ringlog.storage.records.codec import Record, encode_batch, encode_records
 from ringlog.storage.records.compression import CODEC_NAMES
 from ringlog.storage.types import NO_TIMESTAMP, Offset
-from tests.interop import foreign
-from tests.interop.foreign import (
+from tests.compat.kafka_formats import foreign
+from tests.compat.kafka_formats.foreign import (
     CODEC_GZIP,
     CODEC_LZ4,
     CODEC_NONE,

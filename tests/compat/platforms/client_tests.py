@@ -1,4 +1,6 @@
-"""Run the clients' unit tests on any system: `python -m tests.platforms.client_tests [OPTION...]`.
+"""Run the clients' unit tests on any system.
+
+    python -m tests.compat.platforms.client_tests [OPTION...]
 
 `tools/test` needs bash, and `tests/conftest.py` imports the broker, so neither works on Windows.
 """
@@ -15,7 +17,7 @@ NOT_ON_WINDOWS = tomllib.loads(Path(__file__).with_name("not_on_windows.toml").r
 
 
 def main(options):
-    os.chdir(Path(__file__).parents[2])
+    os.chdir(Path(__file__).parents[3])
     for name in [one for one in os.environ if one.startswith("RINGLOG_")]:
         del os.environ[name]  # the shell may name a real cluster
     arguments = [f"--confcutdir={FOLDER}", "-p", "tests.fixtures.loop_turns"]

@@ -8,9 +8,9 @@ from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from tests.compat.platforms.wine import PACKAGES, WindowsPython
 from tests.fixtures import without_linux
 from tests.fixtures.software import require
-from tests.platforms.wine import PACKAGES, WindowsPython
 
 RINGLOG = (
     "import sys; from ringlog.tools.cli import main; sys.argv[0] = 'ringlog'; sys.exit(main())"

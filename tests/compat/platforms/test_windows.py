@@ -12,9 +12,9 @@ import pytest
 from ringlog.client import Admin
 from ringlog.testing import LocalBroker
 from ringlog.tools.cli import COMMANDS, SERVER_COMMANDS
+from tests.compat.platforms.conftest import RINGLOG
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
-from tests.platforms.conftest import RINGLOG
 
 pytestmark = pytest.mark.cluster
 

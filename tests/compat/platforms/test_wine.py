@@ -6,9 +6,9 @@ import time
 import pytest
 
 from ringlog.testing import LocalBroker
+from tests.compat.platforms.conftest import RINGLOG
+from tests.compat.platforms.wine import windows_path
 from tests.fixtures.paths import ROOT
-from tests.platforms.conftest import RINGLOG
-from tests.platforms.wine import windows_path
 from tests.repo.test_packaging import copy_tree
 
 pytestmark = pytest.mark.peers
@@ -24,7 +24,8 @@ def broker(wine):
 
 def run_client_tests(wine, *options):
     wine.folder = ROOT
-    code = "import sys; from tests.platforms.client_tests import main; sys.exit(main(sys.argv[1:]))"
+    module = "tests.compat.platforms.client_tests"
+    code = f"import sys; from {module} import main; sys.exit(main(sys.argv[1:]))"
     assert " passed" in wine.run(code, "-q", "-p", "no:cacheprovider", *options)
 
 

@@ -1,8 +1,8 @@
 """A real Windows Python in Wine, with ringlog's requirements. It is kept in the user's cache.
 
-    python -m tests.platforms.wine [ARGUMENT...]
+    python -m tests.compat.platforms.wine [ARGUMENT...]
 
-runs it on the sources, as in `python -m tests.platforms.wine -m ringlog --help`.
+runs it on the sources, as in `python -m tests.compat.platforms.wine -m ringlog --help`.
 
 Wine cannot show Windows' own TCP stack, NTFS, a real console, PowerShell or MSVC.
 """

@@ -2,4 +2,4 @@
 
 import pytest
 
-pytest.register_assert_rewrite("tests.ageing.shop")
+pytest.register_assert_rewrite("tests.faults.ageing.shop")

@@ -10,12 +10,12 @@ import ringlog.celery  # noqa: F401  registers the transport
 from ringlog.broker.groups import expiry
 from ringlog.client import Admin, BatchProducer
 from ringlog.pubsub import get_pubsub
-from tests.ageing.moved_clock import Calendar
-from tests.ageing.shop import DAY_MS, read_all
+from tests.faults.ageing.moved_clock import Calendar
+from tests.faults.ageing.shop import DAY_MS, read_all
+from tests.features.kafka.members import ConsumerMember, await_coordinator, commit, offsets
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.clients import consumer_of, fill, read
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.members import ConsumerMember, await_coordinator, commit, offsets
-from tests.kafka.wire import KafkaBroker
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import pytest
 
 from ringlog.tools.cli import main
 from ringlog.tools.launch.local_cluster import LocalCluster
-from tests.ageing.moved_clock import Calendar
-from tests.ageing.shop import Shop
-from tests.ageing.usage import holdings, work_so_far
+from tests.faults.ageing.moved_clock import Calendar
+from tests.faults.ageing.shop import Shop
+from tests.faults.ageing.usage import holdings, work_so_far
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, restart_killed, wait_for_brokers
 from tests.fixtures.waiting import until

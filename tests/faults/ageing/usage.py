@@ -6,7 +6,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from tests.metrics.scraping import Scrape, metrics_address
+from tests.features.metrics.scraping import Scrape, metrics_address
 
 
 def _proc_value(broker, file, name):

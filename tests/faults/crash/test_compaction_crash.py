@@ -14,8 +14,8 @@ from ringlog.storage.integrity.verify import verify_data_directory
 from ringlog.storage.segments.rewrite import is_rewrite_file
 from ringlog.storage.state.start_state import load_start_state
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash
-from tests.crash.log_harness import IDENTITY, KILL, LOSE_ALL, NAME, POWER_CUT
-from tests.crash.test_log_crash import WatchedDisk
+from tests.faults.crash.log_harness import IDENTITY, KILL, LOSE_ALL, NAME, POWER_CUT
+from tests.faults.crash.test_log_crash import WatchedDisk
 from tests.fixtures.compaction import KeyedLog, batches_of, compact_log, latest_values, records_of
 
 

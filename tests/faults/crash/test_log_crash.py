@@ -11,7 +11,15 @@ from ringlog.storage.log import deleted_segments
 from ringlog.storage.log.write_job import LogJob
 from ringlog.storage.state.start_state import StartState
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
-from tests.crash.log_harness import KILL, LOSE_ALL, POWER_CUT, Harness, check, open_on, random_step
+from tests.faults.crash.log_harness import (
+    KILL,
+    LOSE_ALL,
+    POWER_CUT,
+    Harness,
+    check,
+    open_on,
+    random_step,
+)
 from tests.fixtures.seeds import seeds
 
 STEPS = 200

@@ -8,7 +8,7 @@ import pytest
 from ringlog.storage.errors import DamagedLog, LogDirFailed
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
-from tests.crash.log_harness import KILL, LOSE_ALL, Harness, check, open_on, random_step
+from tests.faults.crash.log_harness import KILL, LOSE_ALL, Harness, check, open_on, random_step
 
 STEPS = 120
 

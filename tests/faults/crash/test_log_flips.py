@@ -22,7 +22,7 @@ from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME
 from ringlog.storage.state.raft_log import RAFT_LOG_NAME
 from ringlog.storage.types import Offset
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
-from tests.crash.log_harness import KILL, NAME, Harness, check, open_on, read_all
+from tests.faults.crash.log_harness import KILL, NAME, Harness, check, open_on, read_all
 
 NOWHERE = random.Random(0)
 

@@ -29,7 +29,7 @@ from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import LeaderEpoch, Offset, Position
 from ringlog.tools.simulator.disk.files import SimulatedDisk, SimulatedFile
-from tests.crash.log_harness import KILL, read_all
+from tests.faults.crash.log_harness import KILL, read_all
 
 CONFIG = LogConfig(segment_size_bytes=700, retention_ms=-1, index_interval_bytes=150)
 IDENTITIES = tuple(

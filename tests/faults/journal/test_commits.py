@@ -15,7 +15,7 @@ from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
 from ringlog.storage.segments.rewrite import RewrittenSegment
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash
-from tests.journal.benches import SEGMENT, journaling, power_cut, values_of, write
+from tests.faults.journal.benches import SEGMENT, journaling, power_cut, values_of, write
 from tests.unit.broker.core_bench import NOW_MS, Bench, batch
 
 

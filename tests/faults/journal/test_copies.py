@@ -12,7 +12,7 @@ from ringlog.storage.journal.replay import JournalReplay
 from ringlog.storage.journal.scan import scan_journal
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.tools.simulator.disk.crash_images import CrashMode
-from tests.journal.benches import journaling, values_of, write
+from tests.faults.journal.benches import journaling, values_of, write
 
 pytestmark = pytest.mark.usefixtures("rare_health_checks")
 

@@ -10,7 +10,7 @@ from ringlog.storage.journal.scan import scan_journal
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.tools.simulator.cluster.checks.durable_view import durable_state
-from tests.journal.benches import journaling, power_cut, values_of, write
+from tests.faults.journal.benches import journaling, power_cut, values_of, write
 
 VALUES = [b"first", b"second", b"third"]
 

@@ -13,7 +13,7 @@ from ringlog.storage.segments.segment import read_whole, write_whole
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash
-from tests.journal.benches import SEGMENT, journaling, power_cut, values_of, write
+from tests.faults.journal.benches import SEGMENT, journaling, power_cut, values_of, write
 from tests.unit.broker.replicated import Replicated
 
 pytestmark = pytest.mark.usefixtures("rare_health_checks")

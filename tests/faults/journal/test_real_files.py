@@ -1,7 +1,7 @@
 """The journal on a real file system, and the offline tools on the journal of format 1.
 
-`python -m tests.journal.test_real_files FOLDER` wrote the archives. Never replace them. The one
-from release 0.4.0 has no filler, and its mark does not name the newest frame.
+`python -m tests.faults.journal.test_real_files FOLDER` wrote the archives. Never replace them.
+The one from release 0.4.0 has no filler, and its mark does not name the newest frame.
 """
 
 import errno
@@ -26,7 +26,7 @@ from ringlog.tools.cli import main
 from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 
-ARCHIVE_0_4_0 = Path(__file__).parents[1] / "compat" / "data_journal.tar.xz"
+ARCHIVE_0_4_0 = Path(__file__).parents[2] / "compat" / "data_journal.tar.xz"
 ARCHIVE = ARCHIVE_0_4_0.with_name("data_journal_with_end.tar.xz")
 SEGMENT = f"t-0/{0:020d}.log"
 VALUES = [b"record %02d" % number for number in range(10)]

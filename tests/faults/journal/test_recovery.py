@@ -11,7 +11,7 @@ from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.log import recovery_point
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedFile
-from tests.journal.benches import SEGMENT, journaling, power_cut, values_of, write
+from tests.faults.journal.benches import SEGMENT, journaling, power_cut, values_of, write
 from tests.unit.broker.core_bench import Bench, batch
 
 

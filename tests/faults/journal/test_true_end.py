@@ -15,9 +15,9 @@ from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.tools.simulator.cluster.checks.durable_view import durable_state
 from ringlog.tools.simulator.disk.crash_images import CrashMode
+from tests.faults.journal.benches import journaling, power_cut, values_of, write
+from tests.faults.journal.test_damage import VALUES, page_of
 from tests.fixtures.seeds import seeds
-from tests.journal.benches import journaling, power_cut, values_of, write
-from tests.journal.test_damage import VALUES, page_of
 from tests.unit.broker.replicated import Replicated
 
 pytestmark = pytest.mark.usefixtures("rare_health_checks")

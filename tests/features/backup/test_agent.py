@@ -11,13 +11,13 @@ from ringlog.archive.stores import open_store
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.client import Admin
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.backup.conftest import contents
-from tests.backup.test_restore import work
+from tests.features.backup.conftest import contents
+from tests.features.backup.test_restore import work
+from tests.features.metrics.scraping import get
 from tests.fixtures import gaps
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.seaweedfs import KEYS
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import get
 
 
 @pytest.mark.parametrize(

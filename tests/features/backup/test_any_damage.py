@@ -13,15 +13,15 @@ from ringlog.broker.backup import uploader
 from ringlog.client import Admin, BatchProducer
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.tools.cli import main
-from tests.backup.conftest import contents
-from tests.backup.test_restore import work
-from tests.backup.workloads import ask, committed
+from tests.features.backup.conftest import contents
+from tests.features.backup.test_restore import work
+from tests.features.backup.workloads import ask, committed
+from tests.features.transactions.raw import RawProducer
 from tests.fixtures import gaps
 from tests.fixtures.clients import make_topic
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.seeds import seeds
 from tests.fixtures.waiting import until
-from tests.transactions.raw import RawProducer
 
 TOPICS = ("t", "wide", "compacted")
 ROTTEN = b"<the server breaks off here>"

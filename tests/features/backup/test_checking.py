@@ -20,9 +20,9 @@ from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.testing import LocalCluster
-from tests.backup.conftest import contents, flip
-from tests.backup.test_damage import three_rounds
-from tests.backup.workloads import ask
+from tests.features.backup.conftest import contents, flip
+from tests.features.backup.test_damage import three_rounds
+from tests.features.backup.workloads import ask
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 

@@ -12,9 +12,15 @@ from ringlog.client.protocol.groups import GroupSettings, coordinator_partition
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE, dead_letter_owner
 from ringlog.client.protocol.scheduled import SUFFIX
-from tests.backup import workloads
-from tests.backup.test_restore import work
-from tests.backup.workloads import between_reads, committed, next_checkpoint, unreadable, values
+from tests.features.backup import workloads
+from tests.features.backup.test_restore import work
+from tests.features.backup.workloads import (
+    between_reads,
+    committed,
+    next_checkpoint,
+    unreadable,
+    values,
+)
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.waiting import until
 

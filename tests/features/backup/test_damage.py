@@ -14,12 +14,12 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import encode_batch
-from tests.backup.conftest import contents, flip
-from tests.backup.test_restore import work
-from tests.backup.workloads import committed
+from tests.features.backup.conftest import contents, flip
+from tests.features.backup.test_restore import work
+from tests.features.backup.workloads import committed
+from tests.features.transactions.raw import RawProducer
 from tests.fixtures import gaps
 from tests.fixtures.clients import consumer_of, fill, make_topic
-from tests.transactions.raw import RawProducer
 
 
 def offsets(broker, topic="t"):

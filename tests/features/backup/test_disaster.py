@@ -10,8 +10,8 @@ import pytest
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import TransactionAborted
 from ringlog.testing import LocalCluster
-from tests.backup.conftest import contents
-from tests.backup.workloads import values
+from tests.features.backup.conftest import contents
+from tests.features.backup.workloads import values
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import until
 

@@ -11,9 +11,9 @@ from ringlog.broker.kafka.groups.consumer_protocol import encode_subscription
 from ringlog.broker.kafka.messages import groups
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.protocol.mirror import IMPORT_SOURCE, RESTORE_ORIGIN
+from tests.features.kafka.members import CLASSIC, COOPERATIVE, KIP_848, await_coordinator, commit
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.waiting import until
-from tests.kafka.members import CLASSIC, COOPERATIVE, KIP_848, await_coordinator, commit
-from tests.kafka.wire import KafkaBroker
 
 PROTOCOLS = {
     "eager": [CLASSIC] * 3,

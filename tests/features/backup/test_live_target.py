@@ -9,8 +9,8 @@ import pytest
 from ringlog.client import Admin
 from ringlog.testing import LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.backup.conftest import contents
-from tests.backup.test_restore import work
+from tests.features.backup.conftest import contents
+from tests.features.backup.test_restore import work
 from tests.fixtures.clients import consumer_of, fill, make_topic
 from tests.fixtures.waiting import until
 

@@ -7,14 +7,14 @@ import pytest
 
 from ringlog.client import Admin, Consumer
 from ringlog.queue import PulsingBackend
-from tests.backup.conftest import contents
+from tests.features.backup.conftest import contents
+from tests.features.kafka import share
+from tests.features.kafka.clients import consumer_of
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.mirror.test_queue import put_and_read
+from tests.features.queue.queues import rows
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka import share
-from tests.kafka.clients import consumer_of
-from tests.kafka.wire import KafkaBroker
-from tests.mirror.test_queue import put_and_read
-from tests.queue.queues import rows
 
 GAP = 100_000_000
 

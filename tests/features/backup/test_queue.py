@@ -7,9 +7,9 @@ import pytest
 import ringlog
 from ringlog.client import Admin, InvalidArgument
 from ringlog.client.errors import InvalidConfig
-from tests.kafka.wire import KafkaBroker
-from tests.mirror.test_queue import put_and_read
-from tests.queue.queues import install, rows
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.mirror.test_queue import put_and_read
+from tests.features.queue.queues import install, rows
 
 
 def test_named_readers_resume_after_two_restores_and_skip_nothing(site):

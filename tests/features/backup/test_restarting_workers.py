@@ -14,7 +14,7 @@ import pytest
 from ringlog.client import Admin, Consumer
 from ringlog.client.errors import UnknownTopic
 from ringlog.testing import LocalBroker, LocalCluster
-from tests.celery_transport.celery_shop import Shop
+from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.waiting import until
 
 KILLED_BEFORE_THE_PROGRESS = """

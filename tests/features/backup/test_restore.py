@@ -7,7 +7,7 @@ import pytest
 from ringlog.broker.backup import uploader
 from ringlog.client import Admin, BatchProducer
 from ringlog.storage.types import Quota
-from tests.backup.conftest import contents
+from tests.features.backup.conftest import contents
 from tests.fixtures import gaps
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.secured import SecuredBroker

@@ -6,9 +6,9 @@ import re
 from ringlog.archive.archive import Archive
 from ringlog.archive.target import ImportRefused, Target
 from ringlog.client import Admin
-from tests.backup.conftest import contents
-from tests.backup.test_restore import work
-from tests.backup.workloads import committed
+from tests.features.backup.conftest import contents
+from tests.features.backup.test_restore import work
+from tests.features.backup.workloads import committed
 from tests.fixtures.clients import fill, make_topic
 
 

@@ -7,7 +7,7 @@ from ringlog.archive.target import Batch, Chunk, Target, Topic
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.codec import encode_batch
-from tests.backup.conftest import contents
+from tests.features.backup.conftest import contents
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until

@@ -20,12 +20,12 @@ from ringlog.registry.backup_record import BackupRecord
 from ringlog.storage.portable import Place, place_of
 from ringlog.tools.bench.bucket import KEYS, Bucket
 from ringlog.tools.bench.scenarios.features.backup_expiry import expiry_requests
-from tests.backup.conftest import contents
-from tests.backup.workloads import ask, between_reads, next_checkpoint
+from tests.features.backup.conftest import contents
+from tests.features.backup.workloads import ask, between_reads, next_checkpoint
+from tests.features.metrics.scraping import get
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.metrics.scraping import get
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from ringlog.archive.selection import find_archive
 from ringlog.broker.backup import uploader
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench.bucket import KEYS, Bucket
-from tests.backup.conftest import contents, flip
+from tests.features.backup.conftest import contents, flip
 from tests.fixtures import gaps
 from tests.fixtures.seaweedfs import s3_bucket
 

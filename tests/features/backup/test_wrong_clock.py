@@ -7,9 +7,9 @@ import pytest
 from ringlog.broker.backup import agent
 from ringlog.broker.backup.rounds import Round
 from ringlog.client.errors import InvalidRequest
-from tests.backup.conftest import contents
-from tests.backup.test_checking import problems, refuse
-from tests.backup.workloads import ask
+from tests.features.backup.conftest import contents
+from tests.features.backup.test_checking import problems, refuse
+from tests.features.backup.workloads import ask
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.waiting import until
 

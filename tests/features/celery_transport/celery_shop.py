@@ -8,7 +8,7 @@ import sys
 from contextlib import contextmanager, suppress
 
 from ringlog.celery.hub import Hub
-from tests.celery_transport.celery_app import make_app
+from tests.features.celery_transport.celery_app import make_app
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
 
@@ -62,7 +62,7 @@ class Shop:
         } | variables
         process = subprocess.Popen(
             [*program, "-A", "celery_app", "worker", "-c2", "-n", f"{name}@test", *options],
-            cwd=ROOT / "tests/celery_transport",
+            cwd=ROOT / "tests/features/celery_transport",
             env=os.environ | variables,
             start_new_session=True,
         )

@@ -16,8 +16,8 @@ from celery.exceptions import TaskRevokedError
 from ringlog.celery import intake, mailboxes
 from ringlog.client import Admin, BatchProducer, DeliveryUnknown, InvalidArgument
 from ringlog.testing import LocalBroker
-from tests.celery_transport.celery_shop import Shop
 from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
+from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, collect_garbage, until
 

@@ -18,8 +18,8 @@ from ringlog.client import Admin, DeliveryExpired
 from ringlog.testing import LocalBroker
 from ringlog.tools.bench.peers.brokers import redis_server
 from ringlog.tools.launch.ports import free_port
-from tests.celery_transport.celery_app import make_app
-from tests.celery_transport.celery_shop import Shop
+from tests.features.celery_transport.celery_app import make_app
+from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.cluster

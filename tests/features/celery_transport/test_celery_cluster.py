@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 from kombu import Queue
 
-from tests.celery_transport.celery_shop import Shop
+from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.clusters import wait_for_brokers
 from tests.fixtures.replicated_cluster import replicated_cluster, running_addresses
 from tests.fixtures.waiting import WAIT_TIMEOUT_S

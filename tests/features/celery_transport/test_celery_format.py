@@ -1,6 +1,7 @@
 """Stored bindings, revocations and priorities of the Celery transport keep their meaning.
 
-`python -m tests.celery_transport.test_celery_format FOLDER` wrote the archive. Never replace it.
+`python -m tests.features.celery_transport.test_celery_format FOLDER` wrote the archive.
+Never replace it.
 """
 
 import sys
@@ -15,7 +16,7 @@ from kombu import Exchange, Queue
 from kombu.utils.json import dumps, loads
 
 from ringlog.celery.payload import decode, encode
-from tests.celery_transport.celery_shop import Shop
+from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.archives import unpack
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker

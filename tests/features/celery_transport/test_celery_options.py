@@ -11,9 +11,9 @@ from kombu.transport import redis
 from ringlog.celery.options import NAMES
 from ringlog.client import Admin
 from ringlog.testing import LocalBroker
-from tests.celery_transport.celery_app import make_app
-from tests.celery_transport.celery_shop import Shop
 from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
+from tests.features.celery_transport.celery_app import make_app
+from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until

@@ -8,9 +8,9 @@ import threading
 
 from ringlog.client import Admin, AsyncBatchProducer, AsyncConsumer, Record
 from tests.fixtures.clients import make_topic
+from tests.fixtures.looped import looped
 from tests.fixtures.processes import run_program
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.looped import looped
 
 LEFT_OPEN = """
 import asyncio, sys

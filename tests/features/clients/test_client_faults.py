@@ -19,7 +19,7 @@ from ringlog.client.aio import io_loop as aio_dialling
 from ringlog.client.errors import InternalError, NoBrokerReachable
 from ringlog.client.network.connections import probe as dialling
 from ringlog.client.protocol.groups import GroupHeartbeatRequest
-from tests.features.consumer_group import TOPIC, broker_with_topic, member, read, wait_for_group
+from tests.fixtures.consumer_group import TOPIC, broker_with_topic, member, read, wait_for_group
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 PRELOADED = """

@@ -96,10 +96,10 @@ asyncio.run(main())
 
 CHILDREN = """
 import multiprocessing
-from tests.complaints.test_fork import have_last_word, work
+from tests.features.clients.test_fork import have_last_word, work
 
 # The last child imports the client inside its target function, the others before it.
-late = "from tests.complaints.test_fork import work; work(*arguments)"
+late = "from tests.features.clients.test_fork import work; work(*arguments)"
 for method, target, arguments in (
     ("fork", work, (address, topic)),
     ("forkserver", work, (address, topic)),

@@ -16,7 +16,7 @@ from ringlog.envelope import Envelope
 from ringlog.pubsub import SchemaError
 from ringlog.pubsub.codec import Codec
 from tests.fixtures.clients import make_topic
-from tests.speedups.json_values import random_value
+from tests.unit.speedups.json_values import random_value
 
 
 @dataclass

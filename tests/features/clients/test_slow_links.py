@@ -11,8 +11,8 @@ import pytest
 from ringlog.client import Admin, BatchProducer, Consumer, Delivery, DeliveryUnknown
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.features.consumer_group import TIMEOUT_S, TOPIC, read
 from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC, read
 from tests.fixtures.cutting_proxy import CuttingProxy
 
 

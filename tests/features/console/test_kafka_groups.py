@@ -1,9 +1,9 @@
 """The console's pages for a group of Kafka clients, whose id may be any text."""
 
+from tests.features.kafka import share
+from tests.features.kafka.members import await_coordinator, commit, offsets
+from tests.features.kafka.wire import KafkaBroker, batch
 from tests.fixtures.console import console_for
-from tests.kafka import share
-from tests.kafka.members import await_coordinator, commit, offsets
-from tests.kafka.wire import KafkaBroker, batch
 
 GROUP = "team/a b?%41"
 

@@ -12,7 +12,7 @@ from ringlog.services.console import logins
 from ringlog.services.console.app import _ROUTES
 from ringlog.services.console.clients import Clients
 from ringlog.tools.cli import main
-from tests.console.conftest import Browser, Page
+from tests.features.console.conftest import Browser, Page
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import make_certificate
 from tests.fixtures.console import console_for, fail_records

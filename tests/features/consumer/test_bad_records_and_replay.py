@@ -12,8 +12,8 @@ from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, TopicP
 from ringlog.client.consumer import poller
 from ringlog.client.consumer.replays import replay
 from ringlog.client.errors import DeserializationFailed
-from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic
-from tests.looped import looped
+from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic
+from tests.fixtures.looped import looped
 
 BAD = 50
 SKIPPING: dict[str, Any] = {"auto_offset_reset": "earliest", "deserialization_errors": "skip"}

@@ -12,7 +12,7 @@ from ringlog.client import BatchProducer, RetryLater
 from ringlog.client.group.busy_keys import MAX_RANGES, SHORT_READ_AHEAD
 from ringlog.client.group.redelivery.schedule import MAX_DEFERRED
 from ringlog.tools.cli import main
-from tests.features.consumer_group import (
+from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
     TOPIC,

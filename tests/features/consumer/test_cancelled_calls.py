@@ -12,8 +12,8 @@ import pytest
 from ringlog.client import Admin, AsyncConsumer, Consumer
 from ringlog.client.consumer.poller import MAX_INTERRUPTIONS
 from ringlog.client.errors import ClientClosed, InvalidArgument
-from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member, read
-from tests.looped import looped
+from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member, read
+from tests.fixtures.looped import looped
 
 
 class CancellingCallback:

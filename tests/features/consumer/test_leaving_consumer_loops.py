@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import AsyncConsumer, Record
-from tests.features.consumer_group import (
+from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
     TOPIC,

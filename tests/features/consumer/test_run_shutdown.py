@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncConsumer, Consumer, DeserializationFailed, Record
-from tests.features.consumer_group import GROUP, TIMEOUT_S, TOPIC, broker_with_topic, member, read
 from tests.fixtures.clients import fill
+from tests.fixtures.consumer_group import GROUP, TIMEOUT_S, TOPIC, broker_with_topic, member, read
+from tests.fixtures.looped import looped
 from tests.fixtures.waiting import until
-from tests.looped import looped
 
 ACK_TIMEOUT_MS = 300
 

@@ -7,10 +7,10 @@ import pytest
 from ringlog.broker.network.dispatch import PeerReply
 from ringlog.client import TopicPartition
 from ringlog.client.network.engine import Engine
+from tests.features.transactions.raw import RawProducer
 from tests.fixtures.clients import consumer_of, make_topic, producer_of, read
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.transactions.raw import RawProducer
 
 FIRST = TopicPartition("t", 0)
 

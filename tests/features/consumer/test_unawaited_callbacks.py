@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from ringlog.client import AsyncBatchProducer, AsyncConsumer, BatchProducer, InvalidArgument
-from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member
+from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member
 
 
 def returns_coroutine(*_arguments: object) -> Any:

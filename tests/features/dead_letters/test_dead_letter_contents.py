@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 from ringlog.client import Admin, BatchProducer
-from tests.features.consumer_group import (
+from tests.fixtures.consumer_group import (
     GROUP,
     TOPIC,
     broker_with_topic,

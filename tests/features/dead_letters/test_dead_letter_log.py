@@ -11,9 +11,9 @@ import pytest
 from ringlog.client import Admin, AsyncConsumer, BadRecords, RejectRecord, RetryLater
 from ringlog.client.group.failures.dead_letter_log import WINDOW_MS, DeadLetterLog
 from ringlog.client.record import Record
+from tests.features.worker.test_worker import Shop
 from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.kit.test_worker import Shop
 
 SILENCING = """
 import logging.config

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from ringlog.client import Admin
-from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, member, wait_for_group
+from tests.fixtures.consumer_group import GROUP, TOPIC, broker_with_topic, member, wait_for_group
 
 
 def test_failing_record_is_dead_lettered_after_four_deliveries(tmp_path: Path) -> None:

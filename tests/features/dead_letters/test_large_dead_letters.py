@@ -5,8 +5,8 @@ import pytest
 from ringlog.client import Admin, Consumer
 from ringlog.storage.records.codec import MAX_HEADER_COUNT, encode_body
 from ringlog.storage.records.compression import CODEC_ZSTD, MAX_DECOMPRESSED_BYTES
+from tests.features.kafka.test_unreadable_batches import packed
 from tests.fixtures.wire_client import WireClient
-from tests.kafka.test_unreadable_batches import packed
 
 
 @pytest.mark.parametrize(

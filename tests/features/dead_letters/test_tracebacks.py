@@ -8,9 +8,9 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.group.failure_reasons import MAX_TRACEBACK_BYTES
-from tests.features.consumer_group import GROUP, TOPIC, member
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic, read
+from tests.fixtures.consumer_group import GROUP, TOPIC, member
 from tests.fixtures.waiting import until
 
 

@@ -1,10 +1,10 @@
 """Compare the failure policies of releases, in generated scenarios on virtual time.
 
-    python -m tests.failures.compare_releases run OUTCOMES.csv [PATTERN [SEED]]
-    python -m tests.failures.compare_releases compare NEW.csv OLD.csv...
+    python -m tests.features.failures.compare_releases run OUTCOMES.csv [PATTERN [SEED]]
+    python -m tests.features.failures.compare_releases compare NEW.csv OLD.csv...
 
-For an earlier release, copy `tests/failures` into its checkout, and use `run` there. `compare`
-prints each scenario in which the first file is clearly worse than one of the others.
+For an earlier release, copy `tests/features/failures` into its checkout, and use `run` there.
+`compare` prints each scenario in which the first file is clearly worse than one of the others.
 `outcomes.csv` is the output of `run` for this release, and `test_frozen.py` checks it.
 
 A `SEED` changes the jitter of the broker's backoffs. That alone can move a few dead letters, so run
@@ -28,7 +28,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import AsyncConsumer
-from tests.failures.world import Scenario, World
+from tests.features.failures.world import Scenario, World
 from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC, group_broker, records_of
 

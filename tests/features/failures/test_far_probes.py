@@ -8,11 +8,11 @@ import pytest
 
 from ringlog._defaults import as_default
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, RejectRecord
-from tests.failures.test_long_outages import SCALED, WAITS, outcome
-from tests.failures.test_scenarios import always, down, either, http
-from tests.failures.variants import BATCHES_IN_GATE, RUN_IN_GATE, long
-from tests.failures.world import FORMS, Scenario, World, virtual_loop
-from tests.features.test_pause_after_failures import running
+from tests.features.failures.test_long_outages import SCALED, WAITS, outcome
+from tests.features.failures.test_pause_after_failures import running
+from tests.features.failures.test_scenarios import always, down, either, http
+from tests.features.failures.variants import BATCHES_IN_GATE, RUN_IN_GATE, long
+from tests.features.failures.world import FORMS, Scenario, World, virtual_loop
 from tests.fixtures.waiting import until
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC
 

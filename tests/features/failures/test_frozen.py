@@ -10,7 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.failures.compare_releases import name_of, outcome_of, read, regressions, scenarios
+from tests.features.failures.compare_releases import (
+    name_of,
+    outcome_of,
+    read,
+    regressions,
+    scenarios,
+)
 
 PINNED = read(Path(__file__).with_name("outcomes.csv"))
 IN_GATE = {

@@ -15,7 +15,7 @@ import redis
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, RejectRecord, RetryLater
 from ringlog.client.group.failures.causes import Cause, cause_of
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.features.test_pause_after_failures import running
+from tests.features.failures.test_pause_after_failures import running
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 

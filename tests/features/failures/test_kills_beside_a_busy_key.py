@@ -8,9 +8,9 @@ import pytest
 
 from ringlog.client import AsyncConsumer
 from ringlog.storage.records.codec import encode_batch
-from tests.failures.test_order_under_faults import crash
-from tests.failures.variants import long
-from tests.failures.world import virtual_loop
+from tests.features.failures.test_order_under_faults import crash
+from tests.features.failures.variants import long
+from tests.features.failures.world import virtual_loop
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC
 
 BUSY, QUICK, ALSO_BUSY = range(3)

@@ -13,9 +13,9 @@ import redis
 from ringlog._defaults import as_default
 from ringlog.client import InvalidArgument
 from ringlog.client.group.failures.causes import Cause, cause_of, diagnose
-from tests.failures.test_scenarios import Declined, always, down, http, refused
-from tests.failures.variants import BOTH_FORMS, RUN_IN_GATE, long
-from tests.failures.world import Scenario, World, virtual_loop, worker_settings
+from tests.features.failures.test_scenarios import Declined, always, down, http, refused
+from tests.features.failures.variants import BOTH_FORMS, RUN_IN_GATE, long
+from tests.features.failures.world import Scenario, World, virtual_loop, worker_settings
 
 WAITS = {"pause_on_outage": True}
 SCALED = WAITS | {"max_pause_ms": as_default(10_000)}

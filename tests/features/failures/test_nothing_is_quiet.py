@@ -12,7 +12,7 @@ import pytest
 from ringlog.client import Admin, AsyncConsumer, BatchProducer
 from ringlog.testing import LocalBroker
 from ringlog.tools.cli import main
-from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, member
+from tests.fixtures.consumer_group import GROUP, TOPIC, broker_with_topic, member
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import command, environment
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until

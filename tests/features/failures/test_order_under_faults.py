@@ -7,7 +7,7 @@ import random
 import pytest
 
 from ringlog.client import AsyncConsumer, RetryLater, errors
-from tests.failures.world import Scenario, World, virtual_loop
+from tests.features.failures.world import Scenario, World, virtual_loop
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC
 
 COUNT = 240

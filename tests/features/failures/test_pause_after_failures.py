@@ -8,8 +8,8 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.client.errors import InvalidArgument
-from tests.features.consumer_group import GROUP, TOPIC, member, wait_for_group
 from tests.fixtures.clients import fill, make_topic, read
+from tests.fixtures.consumer_group import GROUP, TOPIC, member, wait_for_group
 from tests.fixtures.waiting import until
 
 SETTINGS = {"group_id": GROUP, "retry_backoff_ms": 1, "retry_backoff_max_ms": 100}

@@ -7,11 +7,11 @@ from functools import partial
 import pytest
 
 from ringlog.client import Admin, Consumer
-from tests.failures.test_far_probes import GOOD, UntilGoodPass, behind_a_run
-from tests.failures.test_long_outages import outcome
-from tests.failures.test_scenarios import Declined, always, down, either, http, refused
-from tests.failures.variants import BATCHES_IN_GATE, BOTH_FORMS, RUN_IN_GATE, long
-from tests.failures.world import Scenario
+from tests.features.failures.test_far_probes import GOOD, UntilGoodPass, behind_a_run
+from tests.features.failures.test_long_outages import outcome
+from tests.features.failures.test_scenarios import Declined, always, down, either, http, refused
+from tests.features.failures.variants import BATCHES_IN_GATE, BOTH_FORMS, RUN_IN_GATE, long
+from tests.features.failures.world import Scenario
 from tests.fixtures.clients import make_topic
 from tests.repo.source_tree import ROOT
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, member, read, wait_for_group
+from tests.fixtures.consumer_group import broker_with_topic, member, read, wait_for_group
 
 
 def test_record_acked_on_its_fourth_attempt_is_committed(tmp_path: Path) -> None:

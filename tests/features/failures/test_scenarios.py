@@ -8,8 +8,8 @@ import httpx
 import pytest
 
 from ringlog.client import RejectRecord, RetryLater
-from tests.failures.variants import long
-from tests.failures.world import FORMS, Scenario, World, virtual_loop
+from tests.features.failures.variants import long
+from tests.features.failures.world import FORMS, Scenario, World, virtual_loop
 
 
 class Declined(Exception):

@@ -12,8 +12,8 @@ from ringlog.client.errors import DeserializationFailed
 from ringlog.client.group.failures.causes import Cause, cause_of
 from ringlog.idempotency import MemoryStore, idempotent
 from ringlog.tools.cli.worker.function import Function
-from tests.failures.test_scenarios import Declined, always, down, http
-from tests.failures.world import Scenario, World, virtual_loop
+from tests.features.failures.test_scenarios import Declined, always, down, http
+from tests.features.failures.world import Scenario, World, virtual_loop
 from tests.fixtures.clients import make_topic
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC, fill
 

@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.cli import main
-from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, member, read
+from tests.fixtures.consumer_group import GROUP, TOPIC, broker_with_topic, member, read
 from tests.fixtures.waiting import until
 
 

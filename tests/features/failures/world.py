@@ -13,7 +13,7 @@ import pytest
 from ringlog.client import AsyncConsumer, BadRecords
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.cli.worker import command
-from tests.failures import lockstep
+from tests.features.failures import lockstep
 from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC, group_broker, records_of
 

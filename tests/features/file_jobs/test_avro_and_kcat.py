@@ -3,8 +3,8 @@
 import gzip
 from pathlib import Path
 
+from tests.features.file_jobs.conftest import append
 from tests.fixtures.avro_files import avro_file, record
-from tests.jobs.conftest import append
 
 ROWS = [{"n": n} for n in range(1000, 1300)]
 AVRO = avro_file(record(n="long"), ROWS, codec="deflate", sync_interval=200)

@@ -14,8 +14,8 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.storage import portable
-from tests.jobs.conftest import append
-from tests.jobs.test_kinds_of_files import CSV, DELIVERIES, write
+from tests.features.file_jobs.conftest import append
+from tests.features.file_jobs.test_kinds_of_files import CSV, DELIVERIES, write
 
 if sys.version_info >= (3, 14):
     from compression import zstd

@@ -15,10 +15,10 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.jobs.writer import JobWriter
 from ringlog.tools.cli import main
-from tests.backup.conftest import Site
+from tests.features.backup.conftest import Site
+from tests.features.file_jobs.conftest import Target, append
 from tests.fixtures.mirror import Pair
 from tests.fixtures.secured import SecuredBroker
-from tests.jobs.conftest import Target, append
 
 
 def test_later_runs_send_only_what_is_new(target):

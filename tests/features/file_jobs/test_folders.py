@@ -6,7 +6,7 @@ import pyarrow as pa
 import pyarrow.dataset as ds
 import pytest
 
-from tests.jobs.conftest import append
+from tests.features.file_jobs.conftest import append
 
 ROWS = [
     {"id": 1, "month": 2, "country": "Côte d'Ivoire/x=y"},

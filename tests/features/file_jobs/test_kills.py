@@ -12,7 +12,7 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.testing import LocalCluster
-from tests.jobs.conftest import append
+from tests.features.file_jobs.conftest import append
 
 KILLS = 20
 ROWS = 20_000

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.jobs.conftest import append
-from tests.jobs.test_rotation import LOG, move
+from tests.features.file_jobs.conftest import append
+from tests.features.file_jobs.test_rotation import LOG, move
 
 DELIVERIES = "--files-are=deliveries"
 LOGS = "--files-are=logs"

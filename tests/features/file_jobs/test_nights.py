@@ -13,11 +13,11 @@ import pytest
 
 from ringlog.client.jobs.writer import JobWriter
 from ringlog.tools.cli import main
+from tests.features.file_jobs import histories
+from tests.features.file_jobs.conftest import append
+from tests.features.file_jobs.test_rotation import LOG
 from tests.fixtures.seeds import seeds
 from tests.fixtures.software import needs
-from tests.jobs import histories
-from tests.jobs.conftest import append
-from tests.jobs.test_rotation import LOG
 
 MODES = (
     "create",

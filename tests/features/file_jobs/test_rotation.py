@@ -14,7 +14,7 @@ from ringlog.client import BatchProducer
 from ringlog.client.jobs.writer import JobWriter
 from ringlog.services.files.folders import named_file
 from ringlog.services.files.jobs.snapshots import snapshot_of
-from tests.jobs.conftest import append
+from tests.features.file_jobs.conftest import append
 
 LOG = Path("in/app.log")
 

@@ -10,9 +10,7 @@ from django.conf import settings
 from django.db import connection, connections, transaction
 from django.utils import timezone, translation
 
-from tests.fixtures.postgres import django_database
-from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.frameworks.handler_programs import (
+from tests.features.frameworks.handler_programs import (
     INSERT,
     fail_once,
     program,
@@ -21,6 +19,8 @@ from tests.frameworks.handler_programs import (
     run_programs,
     url,
 )
+from tests.fixtures.postgres import django_database
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 settings.configure(DATABASES={"default": django_database(url), "reports": django_database(url)})
 django.setup()

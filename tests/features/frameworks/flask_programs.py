@@ -12,7 +12,7 @@ from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from tests.frameworks.handler_programs import (
+from tests.features.frameworks.handler_programs import (
     INSERT,
     fail_once,
     program,

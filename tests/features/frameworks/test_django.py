@@ -17,7 +17,7 @@ FORMS = [("run", 4), ("run_batches", 1), ("async_run", 4), ("async_run_batches",
 def outcome(postgres, broker, form, concurrency, fault):
     make_topic(broker.address, "t")
     arguments = [postgres.new_database(), broker.address, form, str(concurrency), fault]
-    command = [sys.executable, "-m", "tests.frameworks.django_program", *arguments]
+    command = [sys.executable, "-m", "tests.features.frameworks.django_program", *arguments]
     return json.loads(subprocess.check_output(command, cwd=ROOT, env=environment()))
 
 

@@ -8,7 +8,7 @@ from flask import Flask
 from flask_sqlalchemy import SQLAlchemy
 
 from ringlog.client import RejectRecord
-from tests.frameworks.test_flask import run
+from tests.features.frameworks.test_flask import run
 
 pytestmark = pytest.mark.peers
 

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, member, read, wait_for_group
+from tests.fixtures.consumer_group import broker_with_topic, member, read, wait_for_group
 
 
 def test_ack_succeeds_once_and_unacked_record_is_redelivered(tmp_path: Path) -> None:

@@ -6,8 +6,8 @@ import pytest
 
 from ringlog.client import TopicPartition
 from ringlog.client.errors import DeserializationFailed
-from tests.features.consumer_group import GROUP, TOPIC, member, wait_for_group
 from tests.fixtures.clients import make_topic, read
+from tests.fixtures.consumer_group import GROUP, TOPIC, member, wait_for_group
 from tests.fixtures.waiting import until
 
 SETTINGS = {"ack_policy": "commit", "max_processing_ms": 300}

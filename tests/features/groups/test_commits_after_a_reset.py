@@ -6,7 +6,7 @@ import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, TopicPartition
 from ringlog.client.errors import FencedMember, TransactionAborted
-from tests.features.consumer_group import GROUP, TIMEOUT_S, TOPIC, broker_with_topic, member
+from tests.fixtures.consumer_group import GROUP, TIMEOUT_S, TOPIC, broker_with_topic, member
 from tests.fixtures.waiting import until
 
 ZERO = TopicPartition(TOPIC, 0)

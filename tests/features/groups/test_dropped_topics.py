@@ -14,9 +14,9 @@ from ringlog.client.errors import (
     UnknownPartition,
 )
 from ringlog.tools.cli import main
-from tests.features.consumer_group import read
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.consumer_group import read
 from tests.fixtures.waiting import until
 
 

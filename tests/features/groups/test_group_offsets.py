@@ -3,9 +3,9 @@
 from pathlib import Path
 
 from ringlog.client import Record
-from tests.features.consumer_group import TOPIC, broker_with_topic, member, read, wait_for_group
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import fill
+from tests.fixtures.consumer_group import TOPIC, broker_with_topic, member, read, wait_for_group
 
 
 def test_two_members_share_a_topic_and_offsets_survive_a_restart(tmp_path: Path) -> None:

@@ -10,7 +10,8 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
 from ringlog.client.errors import ClientForked, GroupSettingsDiffer
-from tests.features.consumer_group import (
+from tests.fixtures.clients import fill
+from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
     TOPIC,
@@ -19,7 +20,6 @@ from tests.features.consumer_group import (
     read,
     wait_for_group,
 )
-from tests.fixtures.clients import fill
 
 ZERO, ONE = TopicPartition(TOPIC, 0), TopicPartition(TOPIC, 1)
 

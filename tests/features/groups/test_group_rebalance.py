@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client.errors import GroupNotEmpty, GroupSettingsDiffer, InvalidArgument
-from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, member, wait_for_group
 from tests.fixtures.clients import fill, make_topic, read
+from tests.fixtures.consumer_group import GROUP, TOPIC, broker_with_topic, member, wait_for_group
 from tests.fixtures.waiting import until
 
 

@@ -12,7 +12,9 @@ from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartitio
 from ringlog.client.group.joining.membership import MemberState
 from ringlog.client.group.leases import INACTIVE_AFTER_MS, PERIOD_MS
 from ringlog.client.network.engine import monotonic_ms
-from tests.features.consumer_group import (
+from tests.features.groups.test_group_pause_seek_commit import take
+from tests.fixtures.clients import fill
+from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
     TOPIC,
@@ -21,8 +23,6 @@ from tests.features.consumer_group import (
     read,
     wait_for_group,
 )
-from tests.features.test_group_pause_seek_commit import take
-from tests.fixtures.clients import fill
 from tests.fixtures.waiting import until
 
 

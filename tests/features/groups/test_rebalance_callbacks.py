@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 from ringlog.client import TopicPartition
-from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member, read
+from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member, read
 
 
 def test_callbacks_report_assigned_and_revoked_partitions(tmp_path: Path) -> None:

@@ -6,8 +6,8 @@ import pytest
 
 from ringlog.client import Admin, TopicPartition
 from ringlog.client.errors import FencedMember
-from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member
 from tests.fixtures.clients import fill
+from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member
 
 ZERO = TopicPartition(TOPIC, 0)
 

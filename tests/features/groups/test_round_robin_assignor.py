@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.features.consumer_group import broker_with_topic, member, wait_for_group
+from tests.fixtures.consumer_group import broker_with_topic, member, wait_for_group
 
 
 def test_partitions_are_assigned_round_robin(tmp_path: Path) -> None:

@@ -5,8 +5,8 @@ from contextlib import ExitStack
 import pytest
 
 from ringlog.client import Admin, BatchProducer
-from tests.features.consumer_group import TOPIC, member, read
 from tests.fixtures import gaps
+from tests.fixtures.consumer_group import TOPIC, member, read
 from tests.fixtures.waiting import until
 
 JOBS = 600

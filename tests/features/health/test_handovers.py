@@ -1,7 +1,7 @@
 """A planned change of leader is no problem, unless the partition stays without one."""
 
 from ringlog.broker.replicas.raft_group import RaftGroup
-from tests.health.test_problem_kinds import status_of
+from tests.features.health.test_problem_kinds import status_of
 from tests.unit.broker.plans_bench import apply, four_brokers, is_done, plan
 from tests.unit.broker.replicated import Replicated
 

@@ -7,10 +7,10 @@ import pytest
 from ringlog.broker.health.overload import OverloadRules
 from ringlog.client import Admin
 from ringlog.replication.state import RaftSettings
+from tests.features.health.test_problem_kinds import kinds_in, wait_for
+from tests.features.metrics.scraping import Scrape, get
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
-from tests.health.test_problem_kinds import kinds_in, wait_for
-from tests.metrics.scraping import Scrape, get
 from tests.unit.broker.core_bench import batch
 from tests.unit.broker.replicated import Replicated
 

@@ -8,9 +8,9 @@ from ringlog.client.protocol.transactions import BLOCKED_HINT
 from ringlog.services.console.overview import Overview
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.cli import main
+from tests.features.metrics.scraping import scrape_when
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import scrape_when
 from tests.unit.broker.handlers.admin.test_cluster import describe
 from tests.unit.broker.replicated import Replicated
 

@@ -18,11 +18,11 @@ from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import BrokerProcess
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.features.kafka.wire import Wire
+from tests.features.metrics.scraping import get
 from tests.fixtures.clusters import LONG_SESSION, PARTITIONS, create_topic, read, status_of
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.wire import Wire
-from tests.metrics.scraping import get
 
 
 @pytest.fixture

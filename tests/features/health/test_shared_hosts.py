@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from tests.health.test_problem_kinds import register, status_of
+from tests.features.health.test_problem_kinds import register, status_of
 from tests.unit.broker.plans_bench import apply, current_assignment, four_brokers, is_done, plan
 
 

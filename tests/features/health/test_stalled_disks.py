@@ -12,8 +12,8 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import LeaderNotAvailable
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.launch.local_cluster import LocalCluster
+from tests.features.health.test_problem_kinds import kinds_in, status_of
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.health.test_problem_kinds import kinds_in, status_of
 from tests.unit.broker.plans_bench import apply, current_assignment, four_brokers, is_done, plan
 from tests.unit.broker.replicated import Replicated
 

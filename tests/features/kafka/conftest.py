@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.broker.kafka.groups import consumer
-from tests.kafka.wire import KafkaBroker
+from tests.features.kafka.wire import KafkaBroker
 
 
 @pytest.fixture(autouse=True)

@@ -3,8 +3,8 @@
 import contextlib
 
 from ringlog.broker.kafka.messages import core
+from tests.features.kafka.wire import KafkaBroker, Wire
 from tests.fixtures.secured import SecuredBroker
-from tests.kafka.wire import KafkaBroker, Wire
 
 PASSWORD = "correct, hörse=battery"
 

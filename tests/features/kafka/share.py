@@ -9,9 +9,9 @@ import confluent_kafka as ck
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import admin, share
 from ringlog.storage.records.codec import encode_batch
+from tests.features.kafka.members import await_coordinator
+from tests.features.kafka.test_authorization import ask, codes_in
 from tests.fixtures.waiting import until
-from tests.kafka.members import await_coordinator
-from tests.kafka.test_authorization import ask, codes_in
 
 ACCEPT = ck.AcknowledgeType.ACCEPT
 RELEASE = ck.AcknowledgeType.RELEASE

@@ -6,10 +6,10 @@ from confluent_kafka import admin as cka
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import access
+from tests.features.kafka.clients import error_of, produce, result
+from tests.features.kafka.secured import PASSWORD, SecuredKafkaBroker, log_in
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.kafka.clients import error_of, produce, result
-from tests.kafka.secured import PASSWORD, SecuredKafkaBroker, log_in
 
 SHA_256, SHA_512 = cka.ScramMechanism.SCRAM_SHA_256, cka.ScramMechanism.SCRAM_SHA_512
 

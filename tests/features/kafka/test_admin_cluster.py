@@ -8,9 +8,9 @@ import pytest
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import admin, core, replicas
 from ringlog.client import Admin
+from tests.features.kafka.clients import consume, produce
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.waiting import until
-from tests.kafka.clients import consume, produce
-from tests.kafka.wire import KafkaBroker
 
 pytestmark = pytest.mark.cluster
 

@@ -9,8 +9,8 @@ from confluent_kafka import admin as cka
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import replicas
 from ringlog.client import Admin, Consumer
-from tests.kafka.clients import error_of, produce, result
-from tests.kafka.wire import batch
+from tests.features.kafka.clients import error_of, produce, result
+from tests.features.kafka.wire import batch
 
 
 @pytest.fixture

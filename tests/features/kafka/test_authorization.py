@@ -13,11 +13,11 @@ from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment, encode_subscription
 from ringlog.broker.kafka.messages import access, admin, core, groups, replicas, share, transactions
 from ringlog.broker.kafka.schema import Row
+from tests.features.kafka.members import find_coordinator
+from tests.features.kafka.secured import SecuredKafkaBroker, choose
+from tests.features.kafka.wire import FETCH_BY_ID, batch, fetch_request, frame, produce_request
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
-from tests.kafka.members import find_coordinator
-from tests.kafka.secured import SecuredKafkaBroker, choose
-from tests.kafka.wire import FETCH_BY_ID, batch, fetch_request, frame, produce_request
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 REFUSALS = {

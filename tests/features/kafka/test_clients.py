@@ -11,8 +11,16 @@ import pytest
 from confluent_kafka import admin as cka
 
 from ringlog.client import Admin, BatchProducer, Consumer, TopicPartition
+from tests.features.kafka.clients import (
+    VALUES,
+    consume,
+    consumer_of,
+    error_of,
+    kafka,
+    produce,
+    result,
+)
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.clients import VALUES, consume, consumer_of, error_of, kafka, produce, result
 
 
 @pytest.fixture

@@ -6,10 +6,10 @@ import pytest
 
 from ringlog.broker.kafka.messages import admin, core
 from ringlog.registry.zookeeper.znodes import decode_broker
+from tests.features.kafka.clients import VALUES, consume, produce
+from tests.features.kafka.wire import Wire
 from tests.fixtures.replicated_cluster import replicated_cluster
 from tests.fixtures.zookeeper import zookeeper_client
-from tests.kafka.clients import VALUES, consume, produce
-from tests.kafka.wire import Wire
 
 pytestmark = pytest.mark.cluster
 

@@ -6,11 +6,11 @@ import confluent_kafka as ck
 
 from ringlog.broker.kafka.messages import core, groups
 from ringlog.client import Consumer
+from tests.features.kafka.members import await_coordinator, fetch_offsets
+from tests.features.kafka.share import fill
+from tests.features.kafka.test_authorization import ask, codes_in
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.members import await_coordinator, fetch_offsets
-from tests.kafka.share import fill
-from tests.kafka.test_authorization import ask, codes_in
-from tests.kafka.wire import KafkaBroker
 
 
 @contextmanager

@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import core
-from tests.kafka.wire import FETCH_BY_ID, FETCH_BY_NAME, KafkaBroker, batch
+from tests.features.kafka.wire import FETCH_BY_ID, FETCH_BY_NAME, KafkaBroker, batch
 
 
 class Reader:

@@ -11,10 +11,10 @@ from confluent_kafka import admin as cka
 from ringlog.client import Admin
 from ringlog.storage.records.batch import check_batch, iter_batches
 from ringlog.storage.records.codec import encode_batch
+from tests.features.kafka.clients import consumer_of, error_of, kafka, result
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures import gaps
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.clients import consumer_of, error_of, kafka, result
-from tests.kafka.wire import KafkaBroker
 
 ONE_BATCH = 1
 """A fetch size with which each response holds one batch."""

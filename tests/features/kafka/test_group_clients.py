@@ -7,9 +7,9 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from ringlog.client import Admin, Consumer, GroupNotEmpty, GroupTaken
+from tests.features.kafka.clients import VALUES, error_of, kafka, produce, result
+from tests.features.kafka.members import CLASSIC, COOPERATIVE, KIP_848, Member, offsets, poll_until
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.clients import VALUES, error_of, kafka, produce, result
-from tests.kafka.members import CLASSIC, COOPERATIVE, KIP_848, Member, offsets, poll_until
 
 BOTH_PROTOCOLS = pytest.mark.parametrize("settings", [CLASSIC, KIP_848], ids=["classic", "kip848"])
 

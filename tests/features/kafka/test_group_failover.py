@@ -6,11 +6,8 @@ import pytest
 
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.registry.zookeeper.znodes import decode_broker
-from tests.fixtures.replicated_cluster import make_topic, replicated_cluster
-from tests.fixtures.waiting import until
-from tests.fixtures.zookeeper import zookeeper_client
-from tests.kafka.clients import VALUES, produce
-from tests.kafka.members import (
+from tests.features.kafka.clients import VALUES, produce
+from tests.features.kafka.members import (
     CLASSIC,
     KIP_848,
     Member,
@@ -20,7 +17,10 @@ from tests.kafka.members import (
     offsets,
     poll_until,
 )
-from tests.kafka.wire import Wire
+from tests.features.kafka.wire import Wire
+from tests.fixtures.replicated_cluster import make_topic, replicated_cluster
+from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import zookeeper_client
 
 pytestmark = pytest.mark.cluster
 

@@ -7,8 +7,7 @@ import pytest
 from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment
 from ringlog.broker.kafka.messages import admin, groups
 from ringlog.client import Admin
-from tests.fixtures.waiting import until
-from tests.kafka.members import (
+from tests.features.kafka.members import (
     ClassicMember,
     ConsumerMember,
     await_coordinator,
@@ -17,8 +16,9 @@ from tests.kafka.members import (
     form_pair,
     offsets,
 )
-from tests.kafka.wire import KafkaBroker, batch
-from tests.metrics.scraping import scrape_when
+from tests.features.kafka.wire import KafkaBroker, batch
+from tests.features.metrics.scraping import scrape_when
+from tests.fixtures.waiting import until
 
 
 @pytest.fixture

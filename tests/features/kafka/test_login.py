@@ -21,12 +21,12 @@ from ringlog.registry.errors import BadAccessChange
 from ringlog.storage.types import Quota
 from ringlog.tools.cli import main
 from ringlog.tools.launch.ports import free_port
+from tests.features.kafka.clients import VALUES, consume, kafka, produce
+from tests.features.kafka.members import CLASSIC, KIP_848, Member, poll_until
+from tests.features.kafka.secured import PASSWORD, SecuredKafkaBroker, authenticate, choose, log_in
+from tests.features.kafka.wire import KafkaBroker, Wire, batch, fetch_request, frame
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.clients import VALUES, consume, kafka, produce
-from tests.kafka.members import CLASSIC, KIP_848, Member, poll_until
-from tests.kafka.secured import PASSWORD, SecuredKafkaBroker, authenticate, choose, log_in
-from tests.kafka.wire import KafkaBroker, Wire, batch, fetch_request, frame
 
 MECHANISMS = ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"]
 ROWS = [{"value": value} for value in VALUES[:5]]

@@ -10,8 +10,8 @@ from ringlog.client import Admin, BatchProducer, UnknownTopic
 from ringlog.services.console.overview import Monitor
 from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
+from tests.features.kafka.wire import Wire
 from tests.fixtures.waiting import until
-from tests.kafka.wire import Wire
 
 REMEDY = "topic 'lines', which does not exist; run ringlog topic create lines"
 

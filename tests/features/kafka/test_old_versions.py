@@ -11,10 +11,10 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.client import Admin
+from tests.features.kafka.members import await_coordinator, offsets
+from tests.features.kafka.secured import SecuredKafkaBroker
+from tests.features.kafka.wire import batch
 from tests.fixtures.certificates import kafka_tls
-from tests.kafka.members import await_coordinator, offsets
-from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.wire import batch
 
 i8, i16, i32, i64 = (partial(struct.pack, f">{code}") for code in "bhiq")
 OK = i16(0)

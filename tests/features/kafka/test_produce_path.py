@@ -13,8 +13,8 @@ from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.batch import HEADER_SIZE, pack_header, read_header
 from ringlog.storage.records.codec import encode_batch
+from tests.features.kafka.wire import KafkaBroker, batch, frame, produce_request
 from tests.fixtures.seeds import seeds
-from tests.kafka.wire import KafkaBroker, batch, frame, produce_request
 
 HOUR_MS = 3_600_000
 TOPICS = {

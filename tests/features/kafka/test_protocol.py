@@ -14,8 +14,8 @@ from ringlog.client import Admin
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper.znodes import decode_broker, encode_broker
 from ringlog.storage.records.batch import iter_batches
+from tests.features.kafka.wire import KafkaBroker, batch, fetch_request, frame, produce_request
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker, batch, fetch_request, frame, produce_request
 
 VERSIONS = core.ApiVersionsRequest()
 SMALL_LIMITS = dict.fromkeys(("max_message_bytes", "max_session_bytes"), 1 << 20)

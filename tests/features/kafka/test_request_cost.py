@@ -6,9 +6,9 @@ import sys
 import threading
 
 from ringlog.broker.kafka.messages import core
+from tests.features.kafka.secured import SecuredKafkaBroker
+from tests.features.kafka.wire import batch, frame, produce_request
 from tests.fixtures.certificates import kafka_tls
-from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.wire import batch, frame, produce_request
 
 REQUESTS = 30
 

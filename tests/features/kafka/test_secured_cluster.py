@@ -8,12 +8,12 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import admin, core
+from tests.features.kafka.clients import VALUES, produce
+from tests.features.kafka.members import KIP_848, Member, poll_until
+from tests.features.kafka.secured import SecuredKafkaBroker, log_in
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import zookeeper_client
-from tests.kafka.clients import VALUES, produce
-from tests.kafka.members import KIP_848, Member, poll_until
-from tests.kafka.secured import SecuredKafkaBroker, log_in
 
 pytestmark = pytest.mark.cluster
 

@@ -17,13 +17,13 @@ from ringlog.client import Admin
 from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
 from ringlog.tools.cli import main
 from ringlog.tools.launch import peer_servers
+from tests.features.kafka import share
+from tests.features.kafka.clients import consume
+from tests.features.kafka.members import await_coordinator
+from tests.features.kafka.share import RECORD_LIMIT, REJECT, RELEASE, RENEW, ShareMember
+from tests.features.kafka.test_authorization import ask, codes_in
+from tests.features.kafka.wire import KafkaBroker, Wire
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka import share
-from tests.kafka.clients import consume
-from tests.kafka.members import await_coordinator
-from tests.kafka.share import RECORD_LIMIT, REJECT, RELEASE, RENEW, ShareMember
-from tests.kafka.test_authorization import ask, codes_in
-from tests.kafka.wire import KafkaBroker, Wire
 
 pytestmark = pytest.mark.timeout(300)
 

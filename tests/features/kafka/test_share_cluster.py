@@ -9,10 +9,10 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from ringlog.client import Admin
 from ringlog.testing import LocalCluster
+from tests.features.kafka import share
+from tests.features.kafka.share import ShareMember
+from tests.features.kafka.wire import Wire
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka import share
-from tests.kafka.share import ShareMember
-from tests.kafka.wire import Wire
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 

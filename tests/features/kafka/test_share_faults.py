@@ -9,11 +9,11 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.testing import LocalCluster
+from tests.features.kafka.clients import consume, produce
+from tests.features.kafka.secured import PASSWORD, logged_in
+from tests.features.kafka.test_authorization import admin, ask, codes_in
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.seeds import seeds
-from tests.kafka.clients import consume, produce
-from tests.kafka.secured import PASSWORD, logged_in
-from tests.kafka.test_authorization import admin, ask, codes_in
 
 COUNT = 50_000
 WORKER = """

@@ -15,12 +15,9 @@ from ringlog.client import Admin, Consumer
 from ringlog.storage.types import Quota
 from ringlog.tools.bench.peers import brokers
 from ringlog.tools.cli import main
-from tests.fixtures import gaps
-from tests.fixtures.certificates import kafka_tls
-from tests.fixtures.waiting import until
-from tests.kafka.members import await_coordinator
-from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.share import (
+from tests.features.kafka.members import await_coordinator
+from tests.features.kafka.secured import SecuredKafkaBroker
+from tests.features.kafka.share import (
     ACCEPT,
     GROUP_RESOURCE,
     REJECT,
@@ -35,9 +32,12 @@ from tests.kafka.share import (
     offset_reset,
     start_offset,
 )
-from tests.kafka.test_authorization import ask, codes_in
-from tests.kafka.wire import KafkaBroker, batch
-from tests.metrics.scraping import scrape_when
+from tests.features.kafka.test_authorization import ask, codes_in
+from tests.features.kafka.wire import KafkaBroker, batch
+from tests.features.metrics.scraping import scrape_when
+from tests.fixtures import gaps
+from tests.fixtures.certificates import kafka_tls
+from tests.fixtures.waiting import until
 
 
 @pytest.fixture

@@ -13,10 +13,17 @@ import pytest
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.kafka.messages import core
 from ringlog.broker.kafka.security.tls import load_context
+from tests.features.kafka.clients import consume, produce
+from tests.features.kafka.wire import (
+    KafkaBroker,
+    Wire,
+    batch,
+    fetch_request,
+    frame,
+    produce_request,
+)
 from tests.fixtures.certificates import kafka_tls, make_certificate
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.clients import consume, produce
-from tests.kafka.wire import KafkaBroker, Wire, batch, fetch_request, frame, produce_request
 
 
 @pytest.fixture

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import core
 from ringlog.client import Admin
+from tests.features.kafka.clients import consumer_of, produce
+from tests.features.kafka.wire import FETCH_BY_ID, KafkaBroker, batch, fetch_request
 from tests.fixtures.waiting import until
-from tests.kafka.clients import consumer_of, produce
-from tests.kafka.wire import FETCH_BY_ID, KafkaBroker, batch, fetch_request
 
 
 @pytest.fixture

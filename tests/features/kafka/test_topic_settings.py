@@ -9,8 +9,8 @@ from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import admin as kafka
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidTimestamp
 from ringlog.storage.records.codec import encode_batch
+from tests.features.kafka.wire import KafkaBroker, batch
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker, batch
 
 DAY_MS = 86_400_000
 

@@ -1,1 +1,1 @@
-"""Tests of the listener for Kafka clients."""
+"""`ringlog import kafka`."""

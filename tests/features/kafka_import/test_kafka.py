@@ -13,13 +13,13 @@ from ringlog.services.kafka_import.settings import SourceSetting, carry_over
 from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import PROGRAM
+from tests.features.kafka.secured import SecuredKafkaBroker
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.mirror import Pair
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import collect_garbage, until
-from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.wire import KafkaBroker
 
 
 @pytest.fixture

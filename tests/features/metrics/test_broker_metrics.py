@@ -9,11 +9,11 @@ from aiokafka import AIOKafkaProducer
 from ringlog.broker.groups.service import GroupService
 from ringlog.broker.metrics import groups
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidTimestamp, TopicExists
+from tests.features.metrics.scraping import Scrape, metrics_address, scrape_when
 from tests.fixtures import replicated_cluster as replicated
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import fill, make_topic, read
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.metrics.scraping import Scrape, metrics_address, scrape_when
 
 BILLING = {"group": "billing", "topic": "orders"}
 

@@ -6,10 +6,10 @@ import time
 import pytest
 
 from ringlog.client import ProducerMetrics, TopicPartition
+from tests.features.metrics.scraping import Scrape
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.metrics.scraping import Scrape
 
 ORDERS = TopicPartition("orders", 0)
 

@@ -9,7 +9,7 @@ from prometheus_client import generate_latest
 from ringlog._outbox.relay import Relay
 from ringlog.sqlalchemy.database import UrlDatabase
 from ringlog.tools.cli.outbox.metrics import RelayCollector
-from tests.metrics.scraping import get
+from tests.features.metrics.scraping import get
 from tests.repo.source_tree import ROOT
 
 DEPLOY = ROOT / "deploy"

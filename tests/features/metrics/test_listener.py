@@ -12,10 +12,10 @@ from ringlog.broker.core import BrokerCore
 from ringlog.broker.metrics import partitions, reactor_calls
 from ringlog.broker.metrics.listener import MAX_CONNECTIONS
 from ringlog.broker.server import Server
+from tests.features.metrics.scraping import Scrape, get
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.metrics.scraping import Scrape, get
 
 PATHS = ("/healthz", "/readyz", "/metrics")
 

@@ -8,11 +8,11 @@ from ringlog.broker.kafka.messages import groups
 from ringlog.services.mirror.pairing import Options, join
 from ringlog.services.mirror.replication import Replication
 from ringlog.services.mirror.sites import Problems
+from tests.features.kafka.wire import Wire
+from tests.features.mirror.test_reconciling import catch_up, consume, differences, status
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.mirror import Pair, Site
 from tests.fixtures.waiting import until
-from tests.kafka.wire import Wire
-from tests.mirror.test_reconciling import catch_up, consume, differences, status
 
 
 def expire_own_topic(site, name):

@@ -5,13 +5,13 @@ from contextlib import closing
 import pytest
 from confluent_kafka import Producer, TopicPartition
 
+from tests.features.kafka import share
+from tests.features.kafka.clients import consume, consumer_of
+from tests.features.kafka.members import CLASSIC, KIP_848, Member, poll_until
+from tests.features.kafka.wire import Wire
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka import share
-from tests.kafka.clients import consume, consumer_of
-from tests.kafka.members import CLASSIC, KIP_848, Member, poll_until
-from tests.kafka.wire import Wire
 
 
 @pytest.fixture

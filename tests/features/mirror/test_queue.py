@@ -3,7 +3,7 @@
 import asyncio
 
 import ringlog
-from tests.queue.queues import ids, rows
+from tests.features.queue.queues import ids, rows
 
 
 def put_and_read(site, records, name, then_offset=None):

@@ -19,12 +19,12 @@ from ringlog.services.mirror.status import differences_between
 from ringlog.services.mirror.topics import delete_topic
 from ringlog.storage.types import Quota
 from ringlog.tools.cli import main
+from tests.features.kafka.wire import Wire
 from tests.fixtures import gaps
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.mirror import Pair, Site, mirror_between
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.kafka.wire import Wire
 
 
 def consume(site, topic, group_id, count):

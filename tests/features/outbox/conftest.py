@@ -6,7 +6,7 @@ import pytest
 
 from ringlog._outbox import problems
 from ringlog.testing import LocalBroker
-from tests.outbox.shop import Shop
+from tests.features.outbox.shop import Shop
 
 
 @pytest.fixture(params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.peers)])

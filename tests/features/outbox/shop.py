@@ -11,9 +11,9 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 from ringlog._outbox.relay import Relay
 from ringlog.sqlalchemy import Outbox, SQLAlchemyStore
 from ringlog.sqlalchemy.database import UrlDatabase
+from tests.features.metrics.scraping import get
 from tests.fixtures.processes import environment
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.metrics.scraping import get
 
 IMPATIENT = (
     "from ringlog._outbox import standby;"

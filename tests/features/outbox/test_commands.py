@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from tests.features.outbox.shop import values
 from tests.fixtures.processes import environment, ringlog
-from tests.outbox.shop import values
 
 pytestmark = pytest.mark.cluster
 

@@ -5,10 +5,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from tests.features.outbox.failover import FailingAddress
+from tests.features.outbox.shop import Process, Shop
 from tests.fixtures.postgres import django_database
 from tests.fixtures.waiting import until
-from tests.outbox.failover import FailingAddress
-from tests.outbox.shop import Process, Shop
 
 pytestmark = pytest.mark.cluster
 

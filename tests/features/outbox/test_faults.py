@@ -16,9 +16,9 @@ import sqlalchemy as sa
 from ringlog.client import Consumer
 from ringlog.idempotency import idempotent
 from ringlog.testing import LocalBroker
+from tests.features.outbox.shop import IMPATIENT, Account, Shop, outbox, relay_process
 from tests.fixtures.seeds import seeds
 from tests.fixtures.waiting import until
-from tests.outbox.shop import IMPATIENT, Account, Shop, outbox, relay_process
 
 pytestmark = pytest.mark.cluster
 

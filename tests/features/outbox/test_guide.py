@@ -6,8 +6,8 @@ import shlex
 import pytest
 
 from ringlog.tools.bench.jobs import outbox as benchmark
+from tests.features.outbox.shop import Process
 from tests.fixtures.paths import ROOT
-from tests.outbox.shop import Process
 
 pytestmark = pytest.mark.cluster
 

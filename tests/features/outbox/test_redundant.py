@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 
 from ringlog._outbox.standby import LOOK_MS, Standby
+from tests.features.metrics.scraping import get
+from tests.features.outbox.shop import IMPATIENT, metric, metrics_address, relay_process, values
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import get
-from tests.outbox.shop import IMPATIENT, metric, metrics_address, relay_process, values
 
 
 def takeovers(seconds, oldest, position):

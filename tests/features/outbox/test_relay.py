@@ -16,12 +16,12 @@ from ringlog.client import (
     RinglogError,
 )
 from ringlog.testing import LocalBroker
+from tests.features.metrics.scraping import get
+from tests.features.outbox.shop import Shop, metric, metrics_address, relay_process, values
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import get
-from tests.outbox.shop import Shop, metric, metrics_address, relay_process, values
 
 pytestmark = pytest.mark.cluster
 

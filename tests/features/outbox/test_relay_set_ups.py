@@ -15,10 +15,10 @@ from ringlog.client import BatchProducer, InvalidArgument, Record, RinglogError
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import Outbox, SQLAlchemyStore
 from ringlog.sqlalchemy.database import EngineDatabase, UrlDatabase
+from tests.features.metrics.scraping import get
+from tests.features.outbox.failover import FailingAddress
+from tests.features.outbox.shop import Base, metric, metrics_address, outbox, relay_process, values
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import get
-from tests.outbox.failover import FailingAddress
-from tests.outbox.shop import Base, metric, metrics_address, outbox, relay_process, values
 
 pytestmark = pytest.mark.cluster
 

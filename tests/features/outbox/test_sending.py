@@ -18,8 +18,8 @@ from ringlog._outbox.rows import MAX_ROW_BYTES
 from ringlog.client import InvalidArgument, RecordTooLarge, SerializationFailed
 from ringlog.client.tracing import process_span
 from ringlog.sqlalchemy import AsyncOutbox, Outbox
+from tests.features.outbox.shop import Account, Base, outbox, relay_process
 from tests.fixtures.waiting import until
-from tests.outbox.shop import Account, Base, outbox, relay_process
 
 pytestmark = pytest.mark.cluster
 

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session, sessionmaker
 from ringlog.client import InvalidArgument, Record, RinglogError
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, SQLAlchemyStore
-from tests.outbox.shop import Account, Base, Shop, outbox
+from tests.features.outbox.shop import Account, Base, Shop, outbox
 
 RECORD = Record(topic="orders", offset=1)
 

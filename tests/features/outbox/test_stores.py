@@ -14,8 +14,8 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from ringlog.client import BatchProducer, Consumer, InvalidArgument, Record, RinglogError
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, Outbox, SQLAlchemyStore
+from tests.features.outbox.shop import Account, Base, outbox
 from tests.fixtures.processes import environment, ringlog
-from tests.outbox.shop import Account, Base, outbox
 
 pytestmark = pytest.mark.cluster
 

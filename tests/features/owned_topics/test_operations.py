@@ -16,15 +16,11 @@ from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol.messages import ApiKey, MetadataRequest, MetadataResponse
 from ringlog.schemas import SchemaRegistry
 from ringlog.storage.records.codec import encode_batch
-from tests.backup.conftest import Site, contents
-from tests.fixtures.certificates import kafka_tls
-from tests.fixtures.mirror import Pair
-from tests.fixtures.schema_registry import record, registry_for
-from tests.fixtures.waiting import until
-from tests.kafka.clients import consumer_of, result
-from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.wire import KafkaBroker
-from tests.owned_topics.kinds import (
+from tests.features.backup.conftest import Site, contents
+from tests.features.kafka.clients import consumer_of, result
+from tests.features.kafka.secured import SecuredKafkaBroker
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.owned_topics.kinds import (
     ALL,
     CHUNKS,
     DEAD_LETTERS,
@@ -34,6 +30,10 @@ from tests.owned_topics.kinds import (
     SCHEMAS,
     create_all,
 )
+from tests.fixtures.certificates import kafka_tls
+from tests.fixtures.mirror import Pair
+from tests.fixtures.schema_registry import record, registry_for
+from tests.fixtures.waiting import until
 
 USES = ("describe", "read", "write")
 CHANGES = ("alter", "grow", "truncate", "delete")

@@ -7,11 +7,11 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.tools.cli import main
+from tests.features.kafka.clients import produce
+from tests.features.kafka.test_admin_cluster import brokers as brokers
+from tests.features.kafka.test_admin_cluster import move, moving
+from tests.features.owned_topics.kinds import DEAD_LETTERS, OF_T, SCHEMAS, create_all
 from tests.fixtures.waiting import until
-from tests.kafka.clients import produce
-from tests.kafka.test_admin_cluster import brokers as brokers
-from tests.kafka.test_admin_cluster import move, moving
-from tests.owned_topics.kinds import DEAD_LETTERS, OF_T, SCHEMAS, create_all
 
 pytestmark = pytest.mark.cluster
 

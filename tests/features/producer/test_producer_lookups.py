@@ -9,9 +9,9 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import DeadlineExceeded, RecordTooLarge, UnknownTopic
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.features.consumer_group import TIMEOUT_S, TOPIC
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import Clients
+from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import until
 

@@ -17,8 +17,8 @@ from ringlog.client.errors import ClientClosed, DeadlineExceeded
 from ringlog.client.network import shutdown
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey
-from tests.features.consumer_group import TOPIC, broker_with_topic
-from tests.looped import looped
+from tests.fixtures.consumer_group import TOPIC, broker_with_topic
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 TIMEOUT_S = 20

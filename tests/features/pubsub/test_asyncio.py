@@ -7,8 +7,8 @@ import pytest
 
 from ringlog.pubsub import Closed, Publisher, SchemaError, Subscriber, get_async_pubsub, get_pubsub
 from ringlog.pubsub.sync import Consumer
+from tests.features.pubsub.conformance import Job, poll, receive, send, take
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.pubsub.conformance import Job, poll, receive, send, take
 
 
 def in_event_loop(test):

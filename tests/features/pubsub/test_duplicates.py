@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.pubsub import duplicates, get_pubsub
-from tests.pubsub.conformance import Job, poll, receive, take
+from tests.features.pubsub.conformance import Job, poll, receive, take
 
 
 @pytest.fixture

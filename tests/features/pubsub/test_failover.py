@@ -6,8 +6,8 @@ import pytest
 
 from ringlog.pubsub import get_pubsub
 from ringlog.testing import LocalCluster
+from tests.features.pubsub.conformance import Job, receive, take
 from tests.fixtures.software import ZOOKEEPER, needs
-from tests.pubsub.conformance import Job, receive, take
 
 pytestmark = [pytest.mark.cluster, needs(*ZOOKEEPER)]
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.pubsub.conformance import Conformance
+from tests.features.pubsub.conformance import Conformance
 
 
 class TestMemory(Conformance):

@@ -10,10 +10,18 @@ import redis
 from ringlog._extras import install_command
 from ringlog.pubsub import LoginRefused, SubscriptionBusy, add_args, dead_letter_topic, get_pubsub
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.features.pubsub import servers
+from tests.features.pubsub.conformance import (
+    Conformance,
+    Job,
+    assert_drained,
+    poll,
+    receive,
+    send,
+    take,
+)
 from tests.fixtures.processes import run_program
 from tests.fixtures.waiting import until
-from tests.pubsub import servers
-from tests.pubsub.conformance import Conformance, Job, assert_drained, poll, receive, send, take
 
 pytestmark = pytest.mark.cluster
 

@@ -20,9 +20,7 @@ from ringlog.pubsub import (
     get_pubsub,
 )
 from ringlog.testing import LocalBroker
-from tests.fixtures.secured import SecuredBroker
-from tests.fixtures.waiting import until
-from tests.pubsub.conformance import (
+from tests.features.pubsub.conformance import (
     Conformance,
     Job,
     assert_drained,
@@ -32,6 +30,8 @@ from tests.pubsub.conformance import (
     send,
     take,
 )
+from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import until
 
 pytestmark = pytest.mark.cluster
 

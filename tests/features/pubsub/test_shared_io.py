@@ -12,10 +12,10 @@ from ringlog.broker.handlers.fetching.fetch import FetchHandler
 from ringlog.client import Admin, Consumer
 from ringlog.pubsub import Closed, dead_letter_topic, get_async_pubsub
 from ringlog.testing import LocalBroker
+from tests.features.pubsub.conformance import Job, crashed
+from tests.features.pubsub.test_asyncio import in_event_loop
 from tests.fixtures import processes
 from tests.fixtures.broker import InProcessBroker
-from tests.pubsub.conformance import Job, crashed
-from tests.pubsub.test_asyncio import in_event_loop
 
 pytestmark = pytest.mark.cluster
 

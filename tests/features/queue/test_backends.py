@@ -9,7 +9,7 @@ import ringlog
 from ringlog import queue
 from ringlog.client import AsyncAdmin, InvalidArgument
 from ringlog.queue import backends
-from tests.queue.queues import ids, rows, with_session
+from tests.features.queue.queues import ids, rows, with_session
 
 
 @pytest.fixture(autouse=True)

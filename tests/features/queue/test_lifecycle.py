@@ -12,10 +12,10 @@ import pytest
 
 import ringlog
 from ringlog.client import ClientClosed, InvalidArgument, RinglogError
+from tests.features.queue.queues import ids, rows, with_session
 from tests.fixtures import processes
 from tests.fixtures.replicated_cluster import replicated_cluster
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.queue.queues import ids, rows, with_session
 
 PULSING_PROGRAM = """
 import asyncio

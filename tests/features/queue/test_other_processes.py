@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.features.queue.queues import install
 from tests.fixtures.processes import run_program
-from tests.queue.queues import install
 
 PROGRAM = """
 import asyncio, pkgutil, sys, warnings

@@ -14,8 +14,8 @@ from ringlog.client import (
     InvalidArgument,
     RinglogError,
 )
+from tests.features.queue.queues import ids, restart_session, rows, with_session
 from tests.fixtures.waiting import collect_garbage
-from tests.queue.queues import ids, restart_session, rows, with_session
 
 
 async def filled(count, **options):

@@ -8,7 +8,7 @@ import pytest
 
 from ringlog import queue
 from ringlog.client import AsyncAdmin, InvalidArgument, RecordTooLarge, SerializationFailed
-from tests.queue.queues import ids, rows, with_session
+from tests.features.queue.queues import ids, rows, with_session
 
 
 @with_session

@@ -26,10 +26,10 @@ from ringlog.services.delta.misfits import sift
 from ringlog.services.delta.table import Table, TableFailed, TableUnavailable, _location
 from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import PROGRAM
+from tests.features.replay.conftest import Site
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import until
-from tests.replay.conftest import Site
 
 
 def export(site, *options, code=0):

@@ -22,9 +22,9 @@ from ringlog.client import BatchProducer
 from ringlog.services.delta.files import Files
 from ringlog.services.delta.rows import first_schema
 from ringlog.services.delta.table import _location
+from tests.features.replay.test_delta import export, numbers, send
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import until
-from tests.replay.test_delta import export, numbers, send
 
 DAYS = [1_700_000_000_000 + day * 86_400_000 for day in range(3)]
 RETENTION = "delta.deletedFileRetentionDuration"

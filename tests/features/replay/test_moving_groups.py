@@ -4,9 +4,9 @@ import pytest
 
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.client import Admin, GroupSettingsDiffer, TopicPartition
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker
 
 
 def member_after_one_record(site, **settings):

@@ -11,7 +11,7 @@ from ringlog.client.consumer import record_decoder
 from ringlog.client.protocol import messages as m
 from ringlog.storage.log import late_records
 from ringlog.storage.records.codec import encode_batch
-from tests.journal.benches import journaling
+from tests.faults.journal.benches import journaling
 from tests.unit.broker.core_bench import NOW_MS, Bench, ok
 
 START = datetime.fromtimestamp(NOW_MS / 1000, UTC)

@@ -9,8 +9,8 @@ from ringlog.broker.scheduled.index import Index
 from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, UnknownTopic
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.protocol.scheduled import DELIVER_AT, ID
+from tests.features.scheduled.test_scheduling import HOUR_MS, stored, values
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.scheduled.test_scheduling import HOUR_MS, stored, values
 
 
 @pytest.mark.parametrize("partitioner", ["crc32", "murmur2", "md5", "ring"])

@@ -23,15 +23,15 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol.scheduled import DELIVER_AT, ID, SUFFIX
 from ringlog.services.mirror import records as mirror_records
-from tests.backup.conftest import Site
-from tests.console.conftest import Browser
+from tests.features.backup.conftest import Site
+from tests.features.console.conftest import Browser
+from tests.features.metrics.scraping import Scrape
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.console import console_for
 from tests.fixtures.mirror import Pair
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.metrics.scraping import Scrape
 
 HOUR_MS = 3_600_000
 COMPANION = "t" + SUFFIX

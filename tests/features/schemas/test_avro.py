@@ -24,7 +24,7 @@ from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRefused, avr
 from ringlog.schemas import SchemaRegistryUnavailable as Unavailable
 from ringlog.tools.cli import main
 from ringlog.tools.launch.ports import free_port
-from tests.console.conftest import Browser
+from tests.features.console.conftest import Browser
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.console import MARKUP, console_for
 from tests.fixtures.schema_registry import record, registry_for

@@ -8,14 +8,14 @@ from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRegistry
 from ringlog.services.mirror.promotion import Promoter
 from ringlog.services.mirror.sites import SiteClient
 from ringlog.tools.cli import main
-from tests.backup.conftest import Site
+from tests.features.backup.conftest import Site
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair, mirror_between
 from tests.fixtures.schema_registry import TOPIC, Rest, record, registry_for
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker
 
 Transfer = make_dataclass("Transfer", [("payer", str), ("payee", str)])
 SENT = Transfer("shop", "mill")

@@ -16,9 +16,9 @@ from ringlog.envelope import Envelope
 from ringlog.pubsub import SchemaError
 from ringlog.pubsub.codec import Codec
 from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRefused
+from tests.features.schemas.generated import REQUIRED, LocalRegistry, Types, make_class
 from tests.fixtures.schema_registry import record
 from tests.fixtures.seeds import seeds
-from tests.schemas.generated import REQUIRED, LocalRegistry, Types, make_class
 
 pytestmark = pytest.mark.timeout(600)
 EXAMPLES = 300

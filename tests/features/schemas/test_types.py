@@ -15,9 +15,9 @@ from ringlog.client import BatchProducer
 from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRefused
 from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import PROGRAM
+from tests.features.schemas.generated import REQUIRED, LocalRegistry, Size, make_class
 from tests.fixtures.clients import make_topic
 from tests.fixtures.schema_registry import record
-from tests.schemas.generated import REQUIRED, LocalRegistry, Size, make_class
 
 FIRST = b"\0\0\0\0\1"
 

@@ -13,9 +13,9 @@ from ringlog.broker.config.tls import DAY_MS, expiry_times_ms
 from ringlog.client import Admin
 from ringlog.tools.cli import main
 from ringlog.tools.cli.diagnosis.doctor_checks import BrokerProbe, Level, broker_checks
+from tests.features.kafka.wire import KafkaBroker
 from tests.fixtures.certificates import make_certificate
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker
 
 
 def in_days(days):

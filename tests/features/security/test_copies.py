@@ -20,13 +20,13 @@ from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.registry.access import Operation, Resource, new_rule
 from ringlog.services.mirror.sites import SiteClient
-from tests.backup.conftest import site  # noqa: F401 a fixture
+from tests.features.backup.conftest import site  # noqa: F401 a fixture
+from tests.features.kafka.secured import PASSWORD, SecuredKafkaBroker
+from tests.features.security.test_acls import dead_letter
+from tests.features.security.test_every_request import error_of
 from tests.fixtures.mirror import mirror_between
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.kafka.secured import PASSWORD, SecuredKafkaBroker
-from tests.security.test_acls import dead_letter
-from tests.security.test_every_request import error_of
 
 # ruff: noqa: F811
 

@@ -4,10 +4,10 @@ import pytest
 
 from ringlog.client import DeadLetterTopicTaken, NotAuthorized, UnknownGroup
 from ringlog.client.admin.dead_letter_topic import redrive_group_of
+from tests.features.security.test_acls import consumer, dead_letter, produce
 from tests.fixtures.clients import read
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.security.test_acls import consumer, dead_letter, produce
 
 
 @pytest.fixture

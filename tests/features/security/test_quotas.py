@@ -16,12 +16,12 @@ from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import Quota
 from ringlog.tools.cli import main
+from tests.features.kafka.secured import SecuredKafkaBroker
+from tests.features.kafka.wire import batch, fetch_request, produce_request
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.clients import read
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import records_in
-from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.wire import batch, fetch_request, produce_request
 
 RATE = 100_000
 LARGE = encode_batch([bytes(900_000)], timestamps=0)

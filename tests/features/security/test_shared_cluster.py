@@ -10,13 +10,13 @@ from ringlog.client import Admin, BatchProducer, Consumer, LimitExceeded, NotAut
 from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol.group_admin import RedriveRequest
 from ringlog.tools.cli import main
-from tests.backup.conftest import site  # noqa: F401 a fixture
+from tests.features.backup.conftest import site  # noqa: F401 a fixture
+from tests.features.security.test_acls import consumer, dead_letter, produce
+from tests.features.security.test_audit import entries  # noqa: F401 a fixture
+from tests.features.security.test_every_request import error_of
 from tests.fixtures.clients import read
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.security.test_acls import consumer, dead_letter, produce
-from tests.security.test_audit import entries  # noqa: F401 a fixture
-from tests.security.test_every_request import error_of
 
 # ruff: noqa: F811
 

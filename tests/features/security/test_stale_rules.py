@@ -13,13 +13,13 @@ from ringlog.client.runtime.credentials import Credentials
 from ringlog.tools.cli import main
 from ringlog.tools.cli.security.keys import create_keys
 from ringlog.tools.launch.local_cluster import LocalCluster
+from tests.features.metrics.scraping import Scrape, metrics_address
 from tests.fixtures.clusters import LONG_SESSION
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.secured import add_user
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import WireClient
 from tests.fixtures.zookeeper import ZooKeeperProcess
-from tests.metrics.scraping import Scrape, metrics_address
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(300)]
 

@@ -11,10 +11,10 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.testing import LocalBroker
 from ringlog.tools.cli import main
 from ringlog.tools.cli.contexts import file
+from tests.features.terminal.conftest import fail_records
 from tests.fixtures.processes import environment, ringlog
 from tests.fixtures.terminals import in_terminal
 from tests.repo.test_commands import ALL
-from tests.terminal.conftest import fail_records
 
 TABLE = '[prod]\nbootstrap_servers = "127.0.0.1:1"\n'
 

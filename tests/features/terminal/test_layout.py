@@ -9,9 +9,9 @@ from rich.cells import cell_len
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.tools.cli.terminal import layout
 from ringlog.tools.cli.terminal.settings import with_unit
+from tests.features.terminal.conftest import fail_records
 from tests.fixtures.terminals import in_terminal
 from tests.fixtures.waiting import until
-from tests.terminal.conftest import fail_records
 
 OUTAGE = "OperationalError: connection to the server at port 5432 failed. " + "Is it up? " * 8
 CONTROLS = "\x1b[31m\x1b[2J\r\x07\x9b1A\u202e"

@@ -15,9 +15,9 @@ from ringlog.testing import LocalBroker, LocalCluster, StartFailed
 from ringlog.testing.plugin import ringlog_cluster  # noqa: F401 a fixture
 from ringlog.tools.cli.security.keys import create_keys
 from ringlog.tools.launch.ports import is_free
+from tests.features.kafka.clients import consume
 from tests.fixtures.software import ZOOKEEPER, needs
 from tests.fixtures.waiting import until
-from tests.kafka.clients import consume
 
 pytestmark = pytest.mark.cluster
 

@@ -22,8 +22,8 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.codec import encode_batch
-from tests.backup.conftest import site as site
-from tests.backup.workloads import ask, next_checkpoint
+from tests.features.backup.conftest import site as site
+from tests.features.backup.workloads import ask, next_checkpoint
 from tests.fixtures.waiting import until
 
 TIERED = {

@@ -8,10 +8,18 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import RinglogError
 from ringlog.testing import LocalCluster
-from tests.backup.conftest import contents
-from tests.backup.test_disaster import store as store
+from tests.features.backup.conftest import contents
+from tests.features.backup.test_disaster import store as store
+from tests.features.tiering.conftest import (
+    TIERED,
+    alter,
+    create,
+    kafka_values,
+    offload,
+    value_of,
+    values_in,
+)
 from tests.fixtures.waiting import until
-from tests.tiering.conftest import TIERED, alter, create, kafka_values, offload, value_of, values_in
 
 pytestmark = pytest.mark.cluster
 

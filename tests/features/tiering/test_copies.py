@@ -7,12 +7,12 @@ import pytest
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidConfig
 from ringlog.services.mirror.status import differences_between
-from tests.backup.conftest import contents
-from tests.backup.workloads import ask
+from tests.features.backup.conftest import contents
+from tests.features.backup.workloads import ask
+from tests.features.tiering.conftest import TIERED, create, fill, offload, rows, start
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair
-from tests.tiering.conftest import TIERED, create, fill, offload, rows, start
 
 
 def tiered_target(site):

@@ -13,9 +13,7 @@ from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.messages import ListOffsetsPartition, ListOffsetsRequest
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.fs.object_folder import ObjectFolder
-from tests.fixtures.broker import InProcessBroker
-from tests.fixtures.waiting import until
-from tests.tiering.conftest import (
+from tests.features.tiering.conftest import (
     EPOCH_MS,
     TIERED,
     alter,
@@ -27,6 +25,8 @@ from tests.tiering.conftest import (
     rows,
     start,
 )
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.waiting import until
 
 
 def test_a_replay_that_is_wider_than_the_cache_downloads_each_byte_about_once(site, monkeypatch):

@@ -12,11 +12,9 @@ from ringlog.archive.expiry import expire
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidRequest
-from tests.backup.conftest import contents, flip
-from tests.backup.workloads import ask
-from tests.fixtures.broker import InProcessBroker
-from tests.fixtures.waiting import until
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents, flip
+from tests.features.backup.workloads import ask
+from tests.features.tiering.conftest import (
     TIERED,
     alter,
     create,
@@ -28,6 +26,8 @@ from tests.tiering.conftest import (
     start,
     value_of,
 )
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.waiting import until
 
 
 def test_a_topic_that_is_deleted_during_an_expiry_leaves_the_store(site, monkeypatch):

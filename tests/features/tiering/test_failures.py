@@ -17,12 +17,9 @@ from ringlog.registry.errors import ChangeUnknown
 from ringlog.registry.standalone import StandaloneRegistry
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.storage.records.batch import iter_batches
-from tests.backup.conftest import contents, flip
-from tests.backup.workloads import ask
-from tests.fixtures.broker import InProcessBroker
-from tests.fixtures.clients import make_topic
-from tests.fixtures.waiting import until
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents, flip
+from tests.features.backup.workloads import ask
+from tests.features.tiering.conftest import (
     EPOCH_MS,
     TIERED,
     alter,
@@ -39,6 +36,9 @@ from tests.tiering.conftest import (
     value_of,
     values_in,
 )
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic
+from tests.fixtures.waiting import until
 
 
 def test_a_hung_store_delays_only_old_records(site, monkeypatch):

@@ -6,9 +6,9 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidConfig, OffsetOutOfRange
-from tests.backup.conftest import contents
-from tests.backup.workloads import next_checkpoint
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents
+from tests.features.backup.workloads import next_checkpoint
+from tests.features.tiering.conftest import (
     TIERED,
     alter,
     create,

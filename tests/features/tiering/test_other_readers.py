@@ -18,14 +18,12 @@ from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.storage.types import Quota
-from tests.backup.conftest import contents, flip
-from tests.console.conftest import Browser, console_for
-from tests.fixtures.secured import SecuredBroker
-from tests.fixtures.waiting import until
-from tests.kafka import share
-from tests.kafka.wire import KafkaBroker
-from tests.metrics.scraping import Scrape
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents, flip
+from tests.features.console.conftest import Browser, console_for
+from tests.features.kafka import share
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.metrics.scraping import Scrape
+from tests.features.tiering.conftest import (
     EPOCH_MS,
     TIERED,
     alter,
@@ -39,6 +37,8 @@ from tests.tiering.conftest import (
     start,
     value_of,
 )
+from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import until
 
 
 @pytest.fixture

@@ -11,10 +11,9 @@ from ringlog.broker.tiering.reads import FAILURE_MS
 from ringlog.client import Admin
 from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.portable import Place
-from tests.backup.conftest import contents, flip
-from tests.backup.workloads import ask, next_checkpoint
-from tests.fixtures.broker import InProcessBroker
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents, flip
+from tests.features.backup.workloads import ask, next_checkpoint
+from tests.features.tiering.conftest import (
     alter,
     create,
     expire_all,
@@ -28,6 +27,7 @@ from tests.tiering.conftest import (
     start,
     value_of,
 )
+from tests.fixtures.broker import InProcessBroker
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from ringlog.archive.span_tree import SpanTree
 from ringlog.client import Admin
 from ringlog.client.errors import PartitionDamaged
 from ringlog.tools.simulator.tiering.store import Bucket
-from tests.backup.conftest import contents
-from tests.backup.workloads import ask
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents
+from tests.features.backup.workloads import ask
+from tests.features.tiering.conftest import (
     create,
     expire_all,
     fetch,

@@ -12,11 +12,10 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import messages as m
 from ringlog.client.runtime.config import ClientConfig
-from tests.backup.conftest import contents
-from tests.console.conftest import Browser, console_for
-from tests.fixtures.waiting import until
-from tests.metrics.scraping import Scrape
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents
+from tests.features.console.conftest import Browser, console_for
+from tests.features.metrics.scraping import Scrape
+from tests.features.tiering.conftest import (
     EPOCH_MS,
     TIERED,
     alter,
@@ -30,6 +29,7 @@ from tests.tiering.conftest import (
     value_of,
     values_in,
 )
+from tests.fixtures.waiting import until
 
 
 def search(broker, time_ms):

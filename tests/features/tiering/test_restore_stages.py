@@ -5,11 +5,11 @@ import pytest
 from ringlog.archive.restore import Restore
 from ringlog.archive.target import ImportRefused, Target
 from ringlog.client import Admin, Consumer
-from tests.backup.conftest import contents
+from tests.features.backup.conftest import contents
+from tests.features.tiering.conftest import TIERED, create, fill, packs, start
 from tests.fixtures import clients
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.secured import SecuredBroker
-from tests.tiering.conftest import TIERED, create, fill, packs, start
 
 
 def test_live_topics_open_first_and_may_be_used_before_the_restore_is_repeated(site):

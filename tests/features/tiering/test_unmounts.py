@@ -10,10 +10,9 @@ from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.fs.object_folder import ObjectFolder
-from tests.backup.conftest import contents, flip
-from tests.backup.workloads import ask
-from tests.fixtures.waiting import until
-from tests.tiering.conftest import (
+from tests.features.backup.conftest import contents, flip
+from tests.features.backup.workloads import ask
+from tests.features.tiering.conftest import (
     TIERED,
     alter,
     create,
@@ -26,6 +25,7 @@ from tests.tiering.conftest import (
     start,
     value_of,
 )
+from tests.fixtures.waiting import until
 
 
 def unmount_once(site, monkeypatch, *, from_write, until_write):

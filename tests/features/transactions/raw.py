@@ -20,9 +20,9 @@ from ringlog.storage.records.batch import (
     read_header,
 )
 from ringlog.storage.records.codec import encode_batch
+from tests.features.kafka.members import await_coordinator
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import records_in
-from tests.kafka.members import await_coordinator
 
 
 def call(client, request, retry=True):

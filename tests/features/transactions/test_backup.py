@@ -13,16 +13,16 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import Busy
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.groups import coordinator_partition
-from tests.backup.conftest import Site, contents
-from tests.backup.workloads import Transfers, between_reads, next_checkpoint, values
+from tests.features.backup.conftest import Site, contents
+from tests.features.backup.workloads import Transfers, between_reads, next_checkpoint, values
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.transactions.kafka_writer import KAFKA, Writer
+from tests.features.transactions.raw import RawProducer, WireProducer, call
 from tests.fixtures import gaps
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.mirror import Pair
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker
-from tests.transactions.kafka_writer import KAFKA, Writer
-from tests.transactions.raw import RawProducer, WireProducer, call
 
 
 @pytest.fixture

@@ -5,10 +5,10 @@ import pytest
 from ringlog.broker.transactions import coordinator, leaders
 from ringlog.client import errors
 from ringlog.client.protocol import transactions as tx
+from tests.features.transactions.raw import RawProducer, call, read, transactional_batch, values
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.transactions.raw import RawProducer, call, read, transactional_batch, values
 
 
 @pytest.fixture(scope="module")

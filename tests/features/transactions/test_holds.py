@@ -5,9 +5,9 @@ import pytest
 from ringlog.client import errors
 from ringlog.client.protocol import group_admin
 from ringlog.storage.records.codec import encode_batch
+from tests.features.transactions.raw import RawMember, RawProducer, call, committed
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
-from tests.transactions.raw import RawMember, RawProducer, call, committed
 
 each_mode = pytest.mark.parametrize("mode", ["ordered", "shared"])
 

@@ -13,11 +13,11 @@ from ringlog.broker.transactions import coordinator
 from ringlog.broker.transactions.leaders import Leaders
 from ringlog.client import Consumer
 from ringlog.client.errors import Busy
+from tests.features.kafka.clients import consume, consumer_of
+from tests.features.kafka.members import ClassicMember
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.transactions.raw import WireProducer
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.clients import consume, consumer_of
-from tests.kafka.members import ClassicMember
-from tests.kafka.wire import KafkaBroker
-from tests.transactions.raw import WireProducer
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.mirror import MirrorAppendRequest, MirrorPartition
 from ringlog.services.mirror.status import differences_between, topic_statuses
 from ringlog.storage.records.markers import marker_batch
+from tests.features.transactions.kafka_writer import KAFKA, Writer
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
-from tests.transactions.kafka_writer import KAFKA, Writer
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from ringlog.broker.kafka.errors import Code
 from ringlog.client import Admin
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.testing import LocalCluster
+from tests.features.kafka.wire import Wire
+from tests.features.transactions.raw import WireProducer
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.wire import Wire
-from tests.transactions.raw import WireProducer
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 

@@ -17,11 +17,11 @@ from ringlog.client import Admin, BatchProducer, Consumer, TopicPartition, Trans
 from ringlog.client.errors import Busy, DeadlineExceeded
 from ringlog.client.protocol.messages import DeleteRecordsRequest
 from ringlog.tools.cli import main
+from tests.features.kafka.wire import KafkaBroker
+from tests.features.metrics.scraping import Scrape
+from tests.features.transactions.raw import RawProducer, WireProducer, call
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kafka.wire import KafkaBroker
-from tests.metrics.scraping import Scrape
-from tests.transactions.raw import RawProducer, WireProducer, call
 
 PARTITION = TopicPartition("t", 0)
 BEFORE, OPEN, BEHIND = (msgspec.msgpack.encode({"id": number}) for number in range(3))

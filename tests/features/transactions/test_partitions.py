@@ -14,12 +14,12 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.records.markers import marker_batch
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.state.transaction_state import Outcomes, TransactionState
+from tests.features.transactions.raw import RawProducer, read, transactional_batch, values
 from tests.fixtures import gaps
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.compaction import KeyedLog
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import records_in
-from tests.transactions.raw import RawProducer, read, transactional_batch, values
 
 
 @pytest.fixture

@@ -4,8 +4,8 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.client.errors import InvalidRequest, NotAuthorized
+from tests.features.transactions.raw import RawProducer
 from tests.fixtures.secured import SecuredBroker
-from tests.transactions.raw import RawProducer
 
 
 @pytest.fixture

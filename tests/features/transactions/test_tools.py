@@ -9,14 +9,14 @@ from confluent_kafka import KafkaException, TopicPartition
 from ringlog.client import Admin, AsyncAdmin, BatchProducer
 from ringlog.client.errors import OffsetNotAvailable, UnknownTransaction
 from ringlog.tools.cli import main
-from tests.console.conftest import Browser
+from tests.features.console.conftest import Browser
+from tests.features.kafka import clients as kafka
+from tests.features.metrics.scraping import Scrape, scrape_when
+from tests.features.transactions.kafka_writer import KAFKA, Writer
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import consumer_of, fill
 from tests.fixtures.console import MARKUP, console_for, fail_records
 from tests.fixtures.waiting import until
-from tests.kafka import clients as kafka
-from tests.metrics.scraping import Scrape, scrape_when
-from tests.transactions.kafka_writer import KAFKA, Writer
 
 
 @pytest.fixture

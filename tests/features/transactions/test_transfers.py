@@ -27,7 +27,13 @@ class Bank:
     def __init__(self, stack, cluster, kind):
         is_native = kind in {"ordered", "shared"}
         address = cluster.address if is_native else cluster.kafka_address
-        self.command = [sys.executable, "-m", "tests.transactions.transfer_worker", kind, address]
+        self.command = [
+            sys.executable,
+            "-m",
+            "tests.features.transactions.transfer_worker",
+            kind,
+            address,
+        ]
         self.workers = [self.start(number) for number in range(WORKERS)]
         stack.callback(lambda: [self.kill(number) for number in range(WORKERS)])
         self.producer = stack.enter_context(BatchProducer(cluster.address, value_serializer="json"))

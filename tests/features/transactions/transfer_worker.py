@@ -1,6 +1,6 @@
 """Turns each transfer into a debit and a credit, in transactions, until it is killed.
 
-python -m tests.transactions.transfer_worker PROTOCOL ADDRESS TRANSACTIONAL_ID
+python -m tests.features.transactions.transfer_worker PROTOCOL ADDRESS TRANSACTIONAL_ID
 """
 
 import contextlib

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.features.worker.test_worker import Shop
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kit.test_worker import Shop
 
 FUNCTIONS = """
 import multiprocessing

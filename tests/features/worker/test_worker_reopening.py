@@ -8,8 +8,8 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.tools.cli import main
+from tests.features.worker.test_worker import address, logged, shop  # noqa: F401 fixtures
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.kit.test_worker import address, logged, shop  # noqa: F401 fixtures
 
 # ruff: noqa: F811 the fixtures are imported
 

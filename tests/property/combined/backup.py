@@ -13,11 +13,11 @@ from ringlog.archive.restore import Choice, Restore
 from ringlog.archive.selection import Selection, find_archive
 from ringlog.archive.target import Target
 from ringlog.client.runtime.config import ClientConfig
-from tests.backup.workloads import WORKLOADS, between_reads, next_checkpoint, unreadable
+from tests.features.backup.workloads import WORKLOADS, between_reads, next_checkpoint, unreadable
+from tests.features.tiering.conftest import rounds_until, rows
 from tests.property.combined import checks, steps
 from tests.property.combined.steps import Run, step
 from tests.property.combined.system import TOPIC, System, content_of
-from tests.tiering.conftest import rounds_until, rows
 
 STEPS = dict(steps.STEPS)
 """The weight of each step, including those that need no backup."""

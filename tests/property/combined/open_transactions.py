@@ -13,11 +13,11 @@ import pytest
 
 from ringlog.client.errors import TransactionUnfinished
 from ringlog.client.protocol.messages import DeleteRecordsRequest
+from tests.features.transactions.raw import WireProducer, call
 from tests.fixtures.waiting import until
 from tests.property.combined import checks, steps
 from tests.property.combined.model import Content
 from tests.property.combined.system import TOPIC
-from tests.transactions.raw import WireProducer, call
 
 SHARE = 0.3
 """The chance that a transaction is opened before a step."""

@@ -4,9 +4,9 @@ from contextlib import ExitStack
 
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import decode_records
+from tests.features.kafka import share
+from tests.features.kafka.members import await_coordinator
 from tests.fixtures.waiting import until
-from tests.kafka import share
-from tests.kafka.members import await_coordinator
 from tests.property.combined.system import TOPIC
 
 SHARE_GROUP = "s"

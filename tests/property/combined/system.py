@@ -12,10 +12,10 @@ from ringlog.client.protocol import scheduled
 from ringlog.storage.records.batch import CONTROL_FLAG, iter_batches
 from ringlog.storage.records.codec import decode_records, encode_body, seal_batch
 from ringlog.storage.records.compression import try_compress
+from tests.features.kafka.wire import KafkaBroker, fetch_request
+from tests.features.transactions.raw import WireProducer, transactional_batch
 from tests.fixtures.waiting import until
-from tests.kafka.wire import KafkaBroker, fetch_request
 from tests.property.combined.model import Content
-from tests.transactions.raw import WireProducer, transactional_batch
 
 TOPIC = "t"
 COMPANION = TOPIC + scheduled.SUFFIX

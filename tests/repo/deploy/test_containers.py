@@ -16,7 +16,11 @@ import yaml
 from ringlog.broker.config.sources import build_config
 from ringlog.client import Admin
 from ringlog.tools.cli import broker, console
-from tests.deploy.containers import (
+from tests.fixtures.certificates import make_certificate
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import environment, ringlog
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.repo.deploy.containers import (
     DEPLOY,
     DOCKERFILE,
     MANIFESTS,
@@ -25,10 +29,6 @@ from tests.deploy.containers import (
     image_container,
     kubernetes_containers,
 )
-from tests.fixtures.certificates import make_certificate
-from tests.fixtures.paths import ROOT
-from tests.fixtures.processes import environment, ringlog
-from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
 @pytest.mark.parametrize("read", [compose_containers, kubernetes_containers])

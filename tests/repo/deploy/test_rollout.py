@@ -7,9 +7,9 @@ import subprocess
 import pytest
 
 from tests.cluster.sandbox import unavailable_reason
-from tests.deploy.containers import DEPLOY
-from tests.deploy.control_plane import ControlPlane
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.repo.deploy.containers import DEPLOY
+from tests.repo.deploy.control_plane import ControlPlane
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]
 

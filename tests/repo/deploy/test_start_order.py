@@ -13,10 +13,10 @@ import yaml
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.cli import main, start_order
 from ringlog.tools.launch.ports import HOST, free_port
-from tests.deploy.containers import DEPLOY
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.processes import command, environment, running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
+from tests.repo.deploy.containers import DEPLOY
 
 LATE = "192.0.2.1"
 

@@ -16,9 +16,9 @@ from ringlog.broker.config.credentials import read_credentials
 from ringlog.broker.config.sources import build_config
 from ringlog.client import Admin
 from ringlog.tools.launch.ports import HOST
-from tests.deploy.containers import DEPLOY
 from tests.fixtures.processes import environment, ringlog, running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.repo.deploy.containers import DEPLOY
 
 TEMPLATE = (DEPLOY / "ringlog@.service").read_text()
 

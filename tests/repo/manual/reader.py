@@ -16,8 +16,8 @@ from tests.fixtures.processes import environment
 from tests.fixtures.software import ZOOKEEPER, require
 from tests.fixtures.terminals import Terminal, visible
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.manual import outputs
-from tests.manual.steps import Run, Save, Serve
+from tests.repo.manual import outputs
+from tests.repo.manual.steps import Run, Save, Serve
 
 DEFAULT_ADDRESS = "127.0.0.1:5555"
 ADDRESS = re.compile(r"127\.0\.0\.1:\d+")

@@ -1,7 +1,7 @@
 """The manual's programs survive the faults that the production checklist is about.
 
 Two points have their tests elsewhere: a handler that sends in
-tests/failures/test_nothing_is_quiet.py, and a database that restarts in
+tests/features/failures/test_nothing_is_quiet.py, and a database that restarts in
 tests/peers/test_worker_postgres.py.
 """
 
@@ -15,12 +15,12 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.testing import LocalBroker, LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.features.metrics.scraping import metrics_address, scrape_when
+from tests.features.outbox.shop import Process
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import metrics_address, scrape_when
-from tests.outbox.shop import Process
 
 ITEMS = [f"item-{number}" for number in range(10)]
 PARCELS = [{"item": item} for item in ITEMS]

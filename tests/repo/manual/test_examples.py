@@ -3,11 +3,11 @@
 import pytest
 
 from tests.fixtures.paths import ROOT
-from tests.manual import outputs
-from tests.manual.reader import Reader
-from tests.manual.steps import Run, steps_of
+from tests.repo.manual import outputs
+from tests.repo.manual.reader import Reader
+from tests.repo.manual.steps import Run, steps_of
 
-# These need a database or a Django project. tests/frameworks and tests/outbox run them.
+# These need a database or a Django project. The tests of frameworks and the outbox run them.
 TESTED_ELSEWHERE = {"django", "flask", "outbox"}
 NEED_PEERS = {"guides/services"}  # FastAPI
 PAGES = {

@@ -1,6 +1,6 @@
 """Mutate randomly chosen source lines, one at a time, and report which mutations survive.
 
-    python -m tests.mutation --seed 1 --lines 40
+    python -m tests.runner.mutation --seed 1 --lines 40
 
 A mutation is detected if the type check, the unit tests, the property tests or 100 short
 simulations fail within the time limit. Otherwise it has survived. Cluster tests are not run.
@@ -18,11 +18,11 @@ from pathlib import Path
 
 import click
 
-from tests.mutation.checks import CheckResult, Checks, Outcome, rewrite
-from tests.mutation.mutations import Mutation, mutations_of, sample, source_files
-from tests.mutation.nearness import Nearness, Order
+from tests.runner.mutation.checks import CheckResult, Checks, Outcome, rewrite
+from tests.runner.mutation.mutations import Mutation, mutations_of, sample, source_files
+from tests.runner.mutation.nearness import Nearness, Order
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 CORES = len(os.sched_getaffinity(0))
 BASELINE_S = 1800.0
 

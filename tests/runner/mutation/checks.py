@@ -22,7 +22,16 @@ from typing import NamedTuple
 from ringlog.tools.launch.broker_process import PROGRAM
 
 PYTEST = (
-    *("-m", "pytest", "-q", "--tb=line", "-p", "no:cacheprovider", "-p", "tests.mutation.plugin"),
+    *(
+        "-m",
+        "pytest",
+        "-q",
+        "--tb=line",
+        "-p",
+        "no:cacheprovider",
+        "-p",
+        "tests.runner.mutation.plugin",
+    ),
     *("--timeout=60", "--hypothesis-profile=unshrunk", "-m", "not cluster and not long", "tests"),
 )
 SIMULATIONS = (*PROGRAM[1:], "simulate", "--count", "100", "--steps", "400", "--quiet")

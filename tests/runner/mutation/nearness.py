@@ -8,10 +8,10 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.mutation.mutations import source_files
+from tests.runner.mutation.mutations import source_files
 
-FOLDERS = ("unit", "property", "crash", "faults", "interop", "features", "complaints")
-"""Test directories of the unit and property stages of `tools/test`, except `repo` and `compat`."""
+FOLDERS = ("unit", "property", "faults", "features", "compat/kafka_formats")
+"""The test directories that can detect a mutation without a cluster."""
 
 NEAR_S = 30.0
 """Time budget for all closely related test files together, in seconds on one core."""

@@ -23,7 +23,7 @@ from ringlog.storage.records.decoder import read_records
 from ringlog.storage.records.gaps import gap_batch, record_bytes, thin_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
 from ringlog.storage.records.small_batches import join_run, leading_run
-from tests.speedups.comparison import damage, random_batch
+from tests.unit.speedups.comparison import damage, random_batch
 
 EPOCH = 3
 

@@ -13,12 +13,12 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.records.runs import Run, iter_runs
 from ringlog.storage.types import Position
 from ringlog.tools.simulator.disk.crash_images import CrashMode
-from tests.crash.log_harness import CONFIG
+from tests.faults.crash.log_harness import CONFIG
 from tests.fixtures.compaction import KeyedLog, batches_of, compact_log, records_of, run_passes
-from tests.speedups.test_runs import in_python
-from tests.speedups.test_small_batches import single
 from tests.unit.replication.follower_bench import FollowerBench, term_start
 from tests.unit.replication.raft_bench import at
+from tests.unit.speedups.test_runs import in_python
+from tests.unit.speedups.test_small_batches import single
 
 
 def small_batches(rng, offset, count):

@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
+from tests.features.transactions.native.pipeline import Pipeline
 from tests.fixtures.broker import InProcessBroker
-from tests.native_transactions.pipeline import Pipeline
 
 _numbers = itertools.count()
 

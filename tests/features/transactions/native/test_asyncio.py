@@ -8,7 +8,7 @@ import contextlib
 import pytest
 
 from ringlog.client import InvalidArgument, TransactionAborted
-from tests.native_transactions.pipeline import dead_letters_of, failing_at, numbers_except
+from tests.features.transactions.native.pipeline import dead_letters_of, failing_at, numbers_except
 
 
 @pytest.mark.parametrize("in_own_task", [False, True])

@@ -9,10 +9,10 @@ import threading
 import pytest
 
 from ringlog.client import InvalidArgument, OutcomeUnknown, ProducerFenced, TransactionAborted
+from tests.features.transactions.native.pipeline import dead_letters_of, failing_at, numbers_except
 from tests.fixtures.clients import read
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.native_transactions.pipeline import dead_letters_of, failing_at, numbers_except
 
 
 def process(tx, pipeline, consumer, records, work):

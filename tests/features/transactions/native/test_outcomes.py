@@ -27,12 +27,12 @@ from ringlog.client.network.connections.connection import Connection
 from ringlog.client.protocol.api_keys import ApiKey
 from ringlog.client.protocol.transactions import EndTransactionRequest
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.features.transactions.native.pipeline import Pipeline
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import read
 from tests.fixtures.cutting_proxy import TO_CLIENT, TO_SERVER, CuttingProxy
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.native_transactions.pipeline import Pipeline
 from tests.repo.source_tree import ROOT
 
 

@@ -17,7 +17,7 @@ from ringlog.client.protocol.messages import (
     DescribeTopicResponse,
     PartitionDescription,
 )
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 from tests.unit.client.scripted_cluster import ScriptedCluster
 

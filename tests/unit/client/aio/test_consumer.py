@@ -23,7 +23,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.network.operations import Operation
 from ringlog.client.protocol.messages import ApiKey
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import CONNECT_MS, ScriptedBroker
 
 TIMEOUT_S = 20

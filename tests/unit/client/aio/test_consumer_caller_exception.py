@@ -6,7 +6,7 @@ from unittest.mock import create_autospec
 
 from ringlog.client.aio.consumer import captures_caller_exception
 from ringlog.client.network import shutdown
-from tests.looped import looped
+from tests.fixtures.looped import looped
 
 
 class Closing:

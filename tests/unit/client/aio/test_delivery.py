@@ -10,7 +10,7 @@ from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown
 from ringlog.client.producer.batching.batch import Batch
 from ringlog.client.producer.callback_watch import CallbackWatch
 from ringlog.client.producer.delivery import RecordMetadata
-from tests.looped import looped
+from tests.fixtures.looped import looped
 
 
 class Hurried:

@@ -9,7 +9,7 @@ import pytest
 
 from ringlog.client import AsyncConsumer, Record, TopicPartition
 from ringlog.client.errors import ClientClosed, UnknownTopic
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 TIMEOUT_S = 10

@@ -30,7 +30,7 @@ from ringlog.client.protocol.messages import (
     MetadataResponse,
 )
 from ringlog.client.runtime.config import ClientConfig
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 ID = InitProducerIdRequest()

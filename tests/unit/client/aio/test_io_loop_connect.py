@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from ringlog.client.aio.io_loop import dial
-from tests.looped import looped
+from tests.fixtures.looped import looped
 
 
 @looped

@@ -10,7 +10,7 @@ from ringlog.client.network.engine import RequestSpec, monotonic_ms
 from ringlog.client.network.operations import Operation, RunCallback, T, WaitUntil, send_request
 from ringlog.client.network.requests import ANY_BROKER, Response
 from ringlog.client.protocol.messages import Done, MetadataRequest
-from tests.looped import looped
+from tests.fixtures.looped import looped
 
 
 class Answering:

@@ -28,7 +28,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 

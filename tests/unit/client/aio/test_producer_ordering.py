@@ -7,7 +7,7 @@ from unittest import mock
 from ringlog.client.aio.producer import AsyncBatchProducer
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.protocol.messages import ApiKey
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 

@@ -11,8 +11,8 @@ import pytest
 from ringlog.client import AsyncBatchProducer, AsyncConsumer
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.network import shutdown
+from tests.fixtures.looped import looped
 from tests.fixtures.waiting import collect_garbage
-from tests.looped import looped
 
 TIMEOUT_S = 30
 

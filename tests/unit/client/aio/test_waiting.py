@@ -9,7 +9,7 @@ import pytest
 
 from ringlog.client.aio.waiting import WaiterSet, run_in_thread, wait_for_completion
 from ringlog.client.runtime.future import Completion
-from tests.looped import looped
+from tests.fixtures.looped import looped
 
 
 @looped

@@ -11,7 +11,7 @@ from ringlog.client.aio.worker_tasks import AsyncWorkers
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.failure_reasons import Reason, reason_of, text_of
 from ringlog.client.record import Record
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.group.scheduler_world import PrefetchedRecords, record
 
 

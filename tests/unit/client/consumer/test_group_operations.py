@@ -22,7 +22,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.network import shutdown
 from ringlog.client.record import Record
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.interruptions import interrupt_everywhere
 

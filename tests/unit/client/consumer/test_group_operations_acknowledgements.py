@@ -16,8 +16,8 @@ from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.network import shutdown
 from ringlog.client.protocol.groups import FAILING, LEAVING, Acquired, AcquireResponse, Gap
 from ringlog.client.record import Record
+from tests.fixtures.looped import looped
 from tests.fixtures.waiting import until
-from tests.looped import looped
 from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.group.scripted_coordinator import UUID
 

@@ -13,7 +13,7 @@ from ringlog.client.consumer.poller import Poller
 from ringlog.client.network import shutdown
 from ringlog.client.protocol.groups import FAILING, LEAVING
 from ringlog.client.record import Record
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.group.consumer_world import FAR_S, World
 
 

@@ -14,8 +14,8 @@ from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.network.operations import Operation
 from ringlog.client.record import Record
+from tests.fixtures.looped import looped
 from tests.fixtures.waiting import collect_garbage
-from tests.looped import looped
 from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.interruptions import STEP_WITH_NEW_CLIENTS, interrupt_everywhere
 

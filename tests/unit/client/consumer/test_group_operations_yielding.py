@@ -13,7 +13,7 @@ from ringlog.client.aio.io_loop import CONNECTING_S, AsyncClient
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S
 from ringlog.client.network.connections.probe import ProbeState
 from ringlog.client.runtime.config import ClientConfig
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.group.consumer_world import World
 
 if TYPE_CHECKING:

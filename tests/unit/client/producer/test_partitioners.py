@@ -1,4 +1,4 @@
-"""Check the partitioners against published test vectors. See also `tests/interop`."""
+"""Check the partitioners against published test vectors. See also `tests/compat/kafka_formats`."""
 
 import hashlib
 import re

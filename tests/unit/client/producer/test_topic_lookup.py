@@ -9,7 +9,7 @@ from ringlog.client.aio.waiting import wait_for_completion
 from ringlog.client.errors import LeaderNotAvailable, UnknownTopic
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey
-from tests.looped import looped
+from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 

@@ -6,7 +6,7 @@ from crc32c import crc32c
 from ringlog.storage.integrity.digest import RangeDigest
 from ringlog.storage.types import Offset
 from ringlog.tools.simulator.disk.files import SimulatedDisk
-from tests.crash.log_harness import Harness, read_all
+from tests.faults.crash.log_harness import Harness, read_all
 
 
 @pytest.fixture

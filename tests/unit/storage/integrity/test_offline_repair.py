@@ -22,7 +22,7 @@ from ringlog.storage.state.raft_state import RaftState, load_raft_state
 from ringlog.storage.state.voters import encode_voters
 from ringlog.storage.types import LeaderEpoch, Offset
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
-from tests.crash.log_harness import (
+from tests.faults.crash.log_harness import (
     IDENTITY,
     KILL,
     LOSE_ALL,

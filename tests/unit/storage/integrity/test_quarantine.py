@@ -13,7 +13,7 @@ from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.raft_state import RaftState, load_raft_state, save_raft_state
 from ringlog.storage.types import LeaderEpoch, Offset
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
-from tests.crash.log_harness import (
+from tests.faults.crash.log_harness import (
     CONFIG,
     IDENTITY,
     KILL,

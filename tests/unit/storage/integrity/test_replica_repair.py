@@ -17,7 +17,7 @@ from ringlog.storage.segments.segment import SEAL_SUFFIX, segment_name
 from ringlog.storage.types import Offset
 from ringlog.tools.simulator.disk.crash_images import PAGE_BYTES, CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk, SimulatedFile
-from tests.crash.log_harness import CONFIG, NAME, Harness, read_all
+from tests.faults.crash.log_harness import CONFIG, NAME, Harness, read_all
 
 FIRST = f"{NAME}/{segment_name(Offset(0))}"
 

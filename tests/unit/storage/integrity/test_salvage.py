@@ -14,7 +14,7 @@ from ringlog.storage.segments.segment import PartitionFiles, segment_name
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.start_state import load_start_state
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash
-from tests.crash.log_harness import IDENTITY, KILL, LOSE_ALL, NAME, POWER_CUT
+from tests.faults.crash.log_harness import IDENTITY, KILL, LOSE_ALL, NAME, POWER_CUT
 from tests.fixtures.compaction import KeyedLog, batches_of, compact_log, records_of
 
 NOWHERE = random.Random(0)

@@ -7,7 +7,7 @@ from ringlog.storage.integrity.scrub import SegmentCheck
 from ringlog.storage.segments.segment import SEAL_SUFFIX, read_whole, segment_name, write_whole
 from ringlog.storage.types import Offset
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
-from tests.crash.log_harness import NAME, Harness, read_all
+from tests.faults.crash.log_harness import NAME, Harness, read_all
 
 
 @pytest.fixture

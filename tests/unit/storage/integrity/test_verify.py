@@ -10,7 +10,7 @@ from ringlog.storage.integrity.verify import verify_data_directory, verify_parti
 from ringlog.storage.log.producer_replay import PRODUCER_CACHES
 from ringlog.storage.types import Position
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
-from tests.crash.log_harness import KILL, NAME, Harness, open_on
+from tests.faults.crash.log_harness import KILL, NAME, Harness, open_on
 from tests.unit.storage.log.test_recovery import filled, stopped
 
 NOWHERE = random.Random(0)

@@ -16,7 +16,7 @@ from ringlog.storage.segments.segment import (
 )
 from ringlog.storage.types import Offset
 from ringlog.tools.simulator.disk.files import SimulatedDisk
-from tests.crash.log_harness import KILL, NAME, Harness
+from tests.faults.crash.log_harness import KILL, NAME, Harness
 
 NOWHERE = random.Random(0)
 CONFIG = LogConfig(segment_size_bytes=1000, index_interval_bytes=1, retention_ms=-1)

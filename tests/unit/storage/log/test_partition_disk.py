@@ -13,7 +13,7 @@ from ringlog.storage.state.durable_marks import DurableMarks, Mark, MarkKey
 from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.types import Offset, Position
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
-from tests.crash.log_harness import IDENTITY
+from tests.faults.crash.log_harness import IDENTITY
 
 
 class RecordingDisk(SimulatedDisk):

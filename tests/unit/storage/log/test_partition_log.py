@@ -12,7 +12,7 @@ from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import LeaderEpoch, Offset, Position
 from ringlog.tools.simulator.disk.files import SimulatedDisk
-from tests.crash.log_harness import CONFIG, KILL, NAME, Harness, replay
+from tests.faults.crash.log_harness import CONFIG, KILL, NAME, Harness, replay
 
 
 def started(config: LogConfig = CONFIG) -> Harness:

@@ -14,7 +14,7 @@ from ringlog.storage.state.producer_state import SNAPSHOT_NAME, TableSnapshot
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import Offset, Position
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
-from tests.crash.log_harness import NAME, Harness, replay
+from tests.faults.crash.log_harness import NAME, Harness, replay
 
 
 def filled() -> Harness:

@@ -10,7 +10,7 @@ from ringlog.storage.segments.segment import segment_name, write_whole
 from ringlog.storage.segments.segment_list import KEPT_INDEXES
 from ringlog.storage.types import Offset, Position
 from ringlog.tools.simulator.disk.files import SimulatedDisk
-from tests.crash.log_harness import NAME, Harness
+from tests.faults.crash.log_harness import NAME, Harness
 
 CONFIG = LogConfig(segment_size_bytes=1000, index_interval_bytes=250, retention_ms=-1)
 

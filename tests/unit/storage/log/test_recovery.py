@@ -20,7 +20,7 @@ from ringlog.storage.state.start_state import StartState, load_start_state, save
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Offset, Position
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
-from tests.crash.log_harness import IDENTITY, KILL, LOSE_ALL, NAME, Harness, check, open_on
+from tests.faults.crash.log_harness import IDENTITY, KILL, LOSE_ALL, NAME, Harness, check, open_on
 
 SEED = IDENTITY.checksum_seed
 NOWHERE = random.Random(0)

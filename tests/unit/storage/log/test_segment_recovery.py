@@ -9,7 +9,7 @@ from ringlog.storage.log.segment_recovery import RecoveryReport
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
-from tests.crash.log_harness import KILL, NAME, Harness, check, open_on
+from tests.faults.crash.log_harness import KILL, NAME, Harness, check, open_on
 from tests.unit.storage.log.test_recovery import filled, stopped
 
 NOWHERE = random.Random(0)

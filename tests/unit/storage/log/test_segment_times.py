@@ -10,7 +10,7 @@ from ringlog.storage.log.recovery import open_partition_log
 from ringlog.storage.log.segment_times import SEGMENT_TIMES_NAME
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.tools.simulator.disk.files import Call
-from tests.crash.log_harness import IDENTITY, KILL, NAME
+from tests.faults.crash.log_harness import IDENTITY, KILL, NAME
 from tests.fixtures.compaction import KeyedLog
 
 HOUR = 3_600_000

@@ -10,7 +10,7 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import LeaderEpoch, Offset
 from ringlog.tools.simulator.disk.files import SimulatedDisk
-from tests.crash.log_harness import NAME, Harness
+from tests.faults.crash.log_harness import NAME, Harness
 
 CONFIG = LogConfig(segment_size_bytes=400, index_interval_bytes=1, retention_ms=-1)
 

@@ -6,7 +6,7 @@ from ringlog.storage.errors import DamagedLog
 from ringlog.storage.log.truncation import UnwrittenBatches, find_batch_start
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.types import Offset
-from tests.crash.log_harness import NAME, Harness
+from tests.faults.crash.log_harness import NAME, Harness
 from tests.unit.storage.log.test_read import filled
 
 

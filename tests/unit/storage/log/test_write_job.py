@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Offset, Position
-from tests.crash.log_harness import CONFIG, Harness
+from tests.faults.crash.log_harness import CONFIG, Harness
 from tests.unit.storage.log.test_partition_disk import RecordingDisk
 
 FIRST = "00000000000000000000"

@@ -1,0 +1,1 @@
+"""What all clients share: connections, values, threads, forks and signals."""

@@ -1,0 +1,1 @@
+"""Fetching, polling and running handlers."""

@@ -1,0 +1,1 @@
+"""`BatchProducer` and `AsyncProducer`."""

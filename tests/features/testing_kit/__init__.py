@@ -1,0 +1,1 @@
+"""`ringlog.testing` and the pytest plugin."""
