@@ -246,10 +246,10 @@ from ringlog.client import AsyncBatchProducer, BatchProducer, Consumer
 producer, other = BatchProducer("127.0.0.1:1"), AsyncBatchProducer("127.0.0.1:1")
 consumer = Consumer(bootstrap_servers="127.0.0.1:1")
 owners = (producer._accumulator, other._accumulator, producer._client.network._requests)
-owners += (consumer._fetcher,)
+generators = [owner._rng for owner in owners] + [consumer._fetcher._retries.rng]
 for _ in range(2):
     if os.fork() == 0:
-        print(*(owner._rng.getrandbits(64) for owner in owners), flush=True)
+        print(*(generator.getrandbits(64) for generator in generators), flush=True)
         os._exit(0)
     os.wait()
 """
