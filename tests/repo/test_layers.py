@@ -3,12 +3,14 @@
 Each rule is also run on code that violates it, to show that the rule can fail.
 """
 
+import re
 from collections.abc import Callable
+from graphlib import TopologicalSorter
 
 import pytest
 
 from tests.repo import layer_rules
-from tests.repo.source_tree import LAYERS, Source, assert_none, files, parse, python_files
+from tests.repo.source_tree import LAYERS, ROOT, Source, assert_none, files, parse, python_files
 from tests.repo.violations import violations
 
 Rule = Callable[[Source], list[str]]
@@ -22,6 +24,19 @@ def test_no_source_violates_the_rule(rule: Rule) -> None:
 def test_product_sources_are_found() -> None:
     folders = {name.partition("/")[0] for name in python_files()}
     assert {"storage", "client", "broker"} <= folders
+
+
+def test_modules_of_the_consumer_import_each_other_without_a_cycle() -> None:
+    """Imports for type checking count too, because a reader must follow them."""
+    imports = {
+        name.removesuffix(".py").replace("/", "."): re.findall(
+            r"from ringlog\.([\w.]+) import", (ROOT / name).read_text()
+        )
+        for name in python_files()
+        if name.startswith(("client/consumer/", "client/group/"))
+    }
+    assert "client.group.busy_keys" in imports["client.group.member"]
+    TopologicalSorter(imports).prepare()  # raises CycleError, which names the modules
 
 
 def test_io_module_entries_are_well_formed() -> None:

@@ -264,6 +264,21 @@ def test_run_does_not_finish_a_record_whose_transaction_aborted(pipeline, catche
     pipeline.wait_for_output(numbers_except(6, 1), sorted)
 
 
+def test_later_transaction_of_a_handler_does_not_make_up_for_aborted_acks(pipeline):
+    pipeline.fill(3)
+    producer, consumer = pipeline.producer(), pipeline.consumer()
+
+    def handle(record):
+        with contextlib.suppress(ValueError), producer.transaction() as tx:
+            tx.ack(consumer, record)
+            tx.send(pipeline.sink, failing_at(1)(record))
+        with producer.transaction() as tx:
+            tx.send(pipeline.sink, b"9")
+
+    consumer.run(handle, until_end=True)
+    assert pipeline.dead_letters() == dead_letters_of(1)
+
+
 def test_run_ends_when_the_producer_is_fenced(pipeline):
     pipeline.fill(1)
     old, consumer = pipeline.producer(), pipeline.consumer()

@@ -55,6 +55,20 @@ def test_many_partitions_that_exceed_their_shares_are_limited_together():
     assert len(list(client.prefetched.deferred)) == 150
 
 
+def test_waiting_threads_are_woken_when_the_full_queue_has_room_again():
+    world, client = busy_member(8, room=100)
+    arrive(world, client, 1)
+    for partition in range(8):
+        arrive(world, client, 50, partition)
+    client.core.take_wakeup()
+    client.core.review_busy_keys()
+    assert client.prefetched.is_full
+    assert not client.core.take_wakeup()
+    client.prefetched.max_deferred_bytes *= 10
+    client.core.review_busy_keys()
+    assert client.core.take_wakeup()
+
+
 def test_a_retry_waits_while_its_partition_uses_all_of_the_memory():
     world, client = busy_member(1, room=100)
     failed = arrive(world, client, 1)
