@@ -15,7 +15,7 @@ reports these kinds of anomaly:
     stale         a reported end offset was lower than one known before the request
     missed        no member of the consumer group received a record
 
-Source: the checker of jepsen.tests.features.kafka.
+Source: the checker of jepsen.tests.kafka.
 """
 
 from collections.abc import Callable, Mapping
