@@ -134,6 +134,8 @@ class PreviousGrants:
         """Return the generation of a batch's records. Only the decoding thread calls this."""
         if self._fetched and has_lost(((epoch, base_offset),), self._fetched):
             self._diverged_epochs.add(epoch)
+        if not self._diverged_epochs:
+            return self._first
         return self._first + sum(one <= epoch for one in self._diverged_epochs)
 
     def note_delivered(self, fetched: EpochOffsets, end: int) -> None:

@@ -60,7 +60,8 @@ class Traffic:
 
     def on_received(self, frames: Sequence[Buffer]) -> None:
         """Count a message that was read from ZeroMQ."""
-        self._read_bytes += sum(wire_bytes(len(frame) + self._extra_bytes) for frame in frames)
+        for frame in frames:
+            self._read_bytes += wire_bytes(len(frame) + self._extra_bytes)
 
     def update(self, counters: TcpCounters, now_ms: int) -> TransferState:
         """Return the transfer state for the given counters.
