@@ -3,8 +3,12 @@
 import asyncio
 import importlib
 import logging
+import logging.handlers
+import socket
+import sqlite3
+import sys
 import threading
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pytest
 
@@ -198,6 +202,12 @@ def test_sentry_gets_each_dead_letter_with_its_own_user(tmp_path, broker):
 def handling_errors(emit, level=logging.ERROR):
     handler = logging.Handler(level)
     handler.emit = emit
+    with logging_to(handler):
+        yield
+
+
+@contextmanager
+def logging_to(handler):
     logging.root.addHandler(handler)
     try:
         yield
@@ -224,29 +234,59 @@ def fail_in_asyncio(broker, beside):
     asyncio.run(main())
 
 
-def test_a_slow_handler_of_errors_does_not_block_the_event_loop(broker):
-    is_logging = threading.Event()
-    has_loop_run = threading.Event()
-    waits = []
+def test_a_handler_that_sends_mail_does_not_block_the_event_loop(broker):
+    replies = []
 
-    def send_mail(_):
-        is_logging.set()
-        waits.append(has_loop_run.wait(WAIT_TIMEOUT_S))
+    async def refuse_the_mail():
+        """The server is in the same loop, so the handler gets no greeting if it blocks the loop."""
+        loop = asyncio.get_running_loop()
+        connection, _ = await loop.sock_accept(server)
+        with connection:
+            await loop.sock_sendall(connection, b"220 ready\r\n")
+            replies.append(await loop.sock_recv(connection, 4))
 
-    async def other_task():
-        await asyncio.to_thread(is_logging.wait, WAIT_TIMEOUT_S)
-        has_loop_run.set()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.setblocking(False)
+        mail = logging.handlers.SMTPHandler(server.getsockname(), "shop", "ops", "an error")
+        mail.timeout = WAIT_TIMEOUT_S
+        mail.setLevel(logging.ERROR)
+        with logging_to(mail):
+            fail_in_asyncio(broker, refuse_the_mail)
+    assert replies == [b"ehlo"]
 
-    with handling_errors(send_mail):
-        fail_in_asyncio(broker, other_task)
-    assert waits == [True]
+
+def test_a_handler_of_errors_may_need_the_event_loop_and_its_thread(broker, caplog):
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE log (text)")
+
+        def store(entry):
+            with suppress(RuntimeError):  # as loguru does for a coroutine
+                asyncio.get_running_loop()
+                database.execute("INSERT INTO log VALUES (?)", [entry.getMessage()])
+
+        with handling_errors(store):
+            fail_in_asyncio(broker, lambda: asyncio.sleep(0))
+        assert database.execute("SELECT count(*) FROM log").fetchone() == (1,)
+    assert [entry.levelname for entry in caplog.records].count("ERROR") == 1
 
 
-def test_a_handler_of_errors_may_need_the_event_loop(broker):
-    loops = []
-    with handling_errors(lambda _: loops.append(asyncio.get_running_loop())):
+def test_a_handler_that_refuses_the_event_loop_gets_the_entry_on_a_thread(broker, caplog):
+    entries = []
+
+    def store(entry):
+        if threading.current_thread() is threading.main_thread():
+            raise RuntimeError("you cannot call this from an async context")
+        entries.append(entry)
+
+    with handling_errors(store):
         fail_in_asyncio(broker, lambda: asyncio.sleep(0))
-    assert len(loops) == 1
+    assert len(entries) == 1
+    assert [entry for entry in caplog.records if entry.levelname == "ERROR"] == entries
+
+
+def test_a_handler_of_errors_may_exit_an_asyncio_program(broker):
+    with handling_errors(lambda _: sys.exit(7)), pytest.raises(SystemExit, match="7"):
+        fail_in_asyncio(broker, lambda: asyncio.sleep(0))
 
 
 def test_an_error_of_a_callback_that_a_failure_has_scheduled_is_logged(broker):
