@@ -38,10 +38,10 @@ def shop(tmp_path):
         database.engine.dispose()
 
 
-def run(broker, handle, records, concurrency=1):
-    """Give each record one attempt, and return the numbers of the dead letters."""
+def run(broker, handle, records, concurrency=1, max_attempts=1):
+    """Run the handler, and return the numbers of the dead letters."""
     make_topic(broker.address, "t", records=records)
-    with consumer_of(broker.address, "t", group_id="g", max_attempts=1) as consumer:
+    with consumer_of(broker.address, "t", group_id="g", max_attempts=max_attempts) as consumer:
         consumer.run(handle, concurrency, until_end=True)
     with Admin(broker.address) as admin:
         return sorted(int(letter.record.value) for letter in admin.list_dead_letters("t", "g"))

@@ -28,7 +28,9 @@ def shop(mariadb):
 
     with app.app_context():
         database.create_all()
-        yield SimpleNamespace(session=database.session, Item=Item, stored=stored)
+        yield SimpleNamespace(
+            session=database.session, Item=Item, stored=stored, engine=database.engine
+        )
         database.session.close()
         database.engine.dispose()
 
@@ -64,3 +66,31 @@ def test_earlier_writes_on_a_raw_cursor_are_kept(broker, shop):
     assert run(broker, handle, records=4) == [2]
     shop.session.commit()
     assert shop.stored() == [0, 1, 3]
+
+
+def test_a_failed_call_leaves_no_lock(broker, shop):
+    def handle(record):
+        if record.offset == 1:
+            shop.session.execute(sa.delete(shop.Item))
+            raise RejectRecord("the card was declined")
+        shop.session.add(item := shop.Item(n=0))
+        shop.session.commit()
+        assert item.n == 0
+
+    assert run(broker, handle, records=2) == [1]
+    with shop.engine.begin() as other:
+        assert other.scalars(sa.select(shop.Item.n).with_for_update(nowait=True)).all() == [0]
+
+
+def test_a_retry_sees_the_row_that_it_has_waited_for(broker, shop):
+    def handle(record):
+        if record.offset == 1 and shop.session.get(shop.Item, 99) is None:
+            with shop.engine.begin() as other:
+                other.execute(sa.insert(shop.Item).prefix_with("IGNORE").values(n=99))
+            raise LookupError("another service has not stored the row yet")
+        shop.session.add(item := shop.Item(n=record.offset))
+        shop.session.commit()
+        assert item.n == record.offset
+
+    assert run(broker, handle, records=2, max_attempts=3) == []
+    assert shop.stored() == [0, 1, 99]
