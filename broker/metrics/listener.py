@@ -101,6 +101,7 @@ class MetricsListener(socketserver.ThreadingTCPServer):
 
     def page(self, path: str, accept: str) -> _Page:
         """Return the response to a GET request with this Accept header."""
+        path = path.partition("?")[0]
         if path not in {"/metrics", "/healthz", "/readyz"}:
             return _Page(HTTPStatus.NOT_FOUND, b"not found; use /metrics, /healthz or /readyz\n")
         try:
@@ -167,7 +168,7 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        page = self.server.page(self.path.partition("?")[0], self.headers.get("Accept", ""))
+        page = self.server.page(self.path, self.headers.get("Accept", ""))
         self.send_response(page.status)
         self.send_header("Content-Type", page.content_type)
         self.send_header("Content-Length", str(len(page.body)))

@@ -137,14 +137,15 @@ def test_the_health_check_names_a_long_pause_and_still_passes(database):
         assert get("/healthz") == (200, "ok\n")
         set_server(database, "second")
         send(database, *range(1, 20))
-        until(lambda: "--reopen-lifespan" in get("/healthz")[1])
-        status, text = get("/healthz")
+        until(lambda: "--reopen-lifespan" in get("/healthz?verbose")[1])
+        assert get("/healthz") == (200, "ok\n")
+        status, text = get("/healthz?verbose")
         assert status == 200
         assert text.startswith("ok\nwaiting: ")
         assert "the connection is closed" not in text
         assert get("/readyz") == (200, "ok\n")
         set_server(database, "first")
-        until(lambda: get("/healthz") == (200, "ok\n"))
+        until(lambda: get("/healthz?verbose") == (200, "ok\n"))
 
 
 def test_the_lifespan_stays_open_while_a_call_is_running(database):

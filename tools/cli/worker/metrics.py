@@ -54,14 +54,16 @@ class _WorkerListener(MetricsListener):
         return "serving" if self._worker.consumer else "starting"
 
     def page(self, path: str, accept: str) -> _Page:
-        """Add a line to `/healthz` during a long pause.
+        """Add a line to `/healthz?verbose` during a long pause.
+
+        Plain `/healthz` has no such line, because a probe may compare its whole body.
 
         The check still passes, because restarts would not help while the dependency is down. The
         line omits the function's error, which may quote a record, since anyone can read this page.
         """
         page = super().page(path, accept)
         consumer = self._worker.consumer
-        if path == "/healthz" and consumer and LONG_PAUSE_NOTE in consumer.health().why:
+        if path == "/healthz?verbose" and consumer and LONG_PAUSE_NOTE in consumer.health().why:
             return page._replace(body=page.body + f"waiting: {LONG_PAUSE_NOTE}\n".encode())
         return page
 
