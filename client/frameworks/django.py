@@ -20,6 +20,8 @@ _STILL_MANUAL = (
 )
 _on_connect: ContextVar[Callable[[Any], None]] = ContextVar("on_connect")
 """Tells a worker of its new connections, because listing them would slow down every call."""
+_worker: ContextVar[tuple[int, list[Any]]] = ContextVar("worker")
+"""A blocking worker's thread, and its `DjangoThread.uncommitted`."""
 
 
 class DjangoThread:
@@ -28,6 +30,8 @@ class DjangoThread:
     def __init__(self) -> None:
         self._was_manual: dict[Any, bool] = {}
         """For each of the thread's connections, whether autocommit was off before the call."""
+        self.uncommitted: list[Any] = []
+        """The connections with autocommit off that `DjangoStore` has used in the running call."""
 
     @contextmanager
     def serving(self) -> Iterator[None]:
@@ -38,6 +42,7 @@ class DjangoThread:
                 self._was_manual[connection] = not connection.settings_dict["AUTOCOMMIT"]
 
         _hear_of_connections(note)
+        _worker.set((thread, self.uncommitted))
         try:
             yield
         finally:
@@ -50,7 +55,21 @@ class DjangoThread:
         for connection in self._was_manual:
             self._was_manual[connection] = not connection.autocommit
 
+    def commit(self) -> None:
+        """Commit what the store has left open, unless the handler has ended it, or else raise."""
+        while self.uncommitted:
+            connection = self.uncommitted.pop()
+            try:
+                with connection.cursor() as cursor:
+                    cursor.execute("SELECT 1")  # PostgreSQL's COMMIT hides a failed transaction
+            except Exception:
+                connection.rollback()
+                raise
+            connection.commit()
+
     def after_failure(self) -> None:
+        with suppress(Exception):  # the record has failed already
+            self.commit()  # a retry on another thread would wait for the lock of the store's id
         # If the call has turned autocommit off, later calls would never be committed. If it was off
         # before, the open transaction may have the writes of acked records.
         _close(lambda one: not one.autocommit and not self._was_manual.get(one, True))
@@ -98,6 +117,16 @@ class DjangoTasks:
             self._checking.cancel()
         if self._opened:
             await _on_djangos_thread(_close, lambda one: one in self._opened and one.autocommit)
+
+
+def commit_after_call(connection: Any) -> bool:
+    """Have this thread's worker commit before it acks. Return False if the thread is no worker."""
+    thread, uncommitted = _worker.get((None, []))
+    if thread != threading.get_ident():
+        return False
+    if connection not in uncommitted:
+        uncommitted.append(connection)
+    return True
 
 
 def _hear_of_connections(note: Callable[[Any], None]) -> None:

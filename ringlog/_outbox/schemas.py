@@ -89,8 +89,16 @@ def other_schemas(database: Database, own_uuid: str | None) -> OtherSchemas:
     uuids = _first_values(database, with_identity, IDENTITY_TABLE, "uuid")
     # A schema that was cloned from this schema has a copy of its identity, but no relay.
     unread = tuple(one for one in with_rows if uuids.get(one) in {None, own_uuid})
-    is_for_all = database.schema is None and own == "public"
-    return OtherSchemas(unread, tuple(sorted(forbidden)), bool(unread) and is_for_all)
+    is_failure = bool(unread) and own == "public" and not _has_chosen_schema(database)
+    return OtherSchemas(unread, tuple(sorted(forbidden)), is_failure)
+
+
+def _has_chosen_schema(database: Database) -> bool:
+    """Return True unless the schema is PostgreSQL's default for any connection of this role."""
+    if database.schema is not None or database.dialect != "postgresql":
+        return True
+    source = "SELECT source FROM pg_settings WHERE name = 'search_path'"
+    return database.execute(source).rows[0][0] in {"client", "session"}
 
 
 def _first_values(

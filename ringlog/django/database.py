@@ -1,17 +1,20 @@
 """The outbox's database in a Django project, and the relay's connections to it."""
 
 import re
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from typing import Any
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, suppress
+from typing import Any, TypeVar
 
 from django import db
 from django.conf import settings
 
 from ringlog._defaults import as_default, is_default
-from ringlog._outbox.database import Database, DatabaseFailed, Result
+from ringlog._outbox.database import Connection, Database, DatabaseFailed, Result
 from ringlog._outbox.sql import check_schema
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.network.engine import monotonic_ms
+
+T = TypeVar("T")
 
 SETTING = "RINGLOG_OUTBOX_DATABASE"
 FROM_SETTING = as_default("default")
@@ -81,7 +84,9 @@ class DjangoDatabase(Database):
     setup_hint = "run: manage.py migrate"
     discard_command = "manage.py ringlog_outbox_discard"
 
-    def __init__(self, alias: str | None, schema: str | None) -> None:
+    def __init__(self, alias: str | None, schema: str | None, *, has_deadline: bool) -> None:
+        """Without a deadline, statements run on the caller's thread."""
+        self._has_deadline = has_deadline
         self.alias = outbox_alias(alias)
         if self.alias not in db.connections:
             raise InvalidArgument(
@@ -92,6 +97,19 @@ class DjangoDatabase(Database):
         super().__init__(db.connections[self.alias].vendor, check_schema(schema))
         self._borrowed: _Connection | None = None
         self._has_timed_out = False
+
+    def _call(self, kind: str, call: Callable[[Connection], T]) -> T:
+        if self._has_deadline:
+            return super()._call(kind, call)
+        self.busy_since_ms = monotonic_ms()
+        try:
+            with closing(self._new_connection()) as connection:
+                return call(connection)
+        except DatabaseFailed:
+            self.failures += 1
+            raise
+        finally:
+            self.busy_since_ms = None
 
     def _new_connection(self) -> _Connection:
         wrapper = db.connections[self.alias]

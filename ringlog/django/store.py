@@ -6,7 +6,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, connections, transaction
 
 from ringlog._outbox.database import Result
@@ -14,7 +13,7 @@ from ringlog._outbox.problems import log, report
 from ringlog._outbox.processed_ids import DatabaseStore, no_wait
 from ringlog._outbox.sql import is_write
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.frameworks.django import _on_connect
+from ringlog.client.frameworks.django import _on_connect, commit_after_call
 from ringlog.client.network.engine import wall_ms
 from ringlog.django.database import FROM_SETTING, SETTING, outbox_alias
 from ringlog.idempotency import DEFAULT_TTL_MS
@@ -77,8 +76,9 @@ class DjangoStore(DatabaseStore):
     def _transaction(self, connection: Any) -> Iterator[None]:  # noqa: ANN401 Django has no types
         """Like `atomic`, which commits nothing with `AUTOCOMMIT: False`.
 
-        In a worker of `run`, the ack follows the handler's return, so the store commits. Any other
-        caller may still roll back, and commits by itself. A failure undoes only the call's writes.
+        In a worker of `run`, the ack follows the handler's return, so the worker commits then.
+        Until then the handler may still roll back. Any other caller commits by itself. A failure
+        undoes only the call's writes.
         """
         is_manual = not (connection.settings_dict["AUTOCOMMIT"] or connection.in_atomic_block)
         is_in_worker = _on_connect.get(None) is not None
@@ -90,15 +90,15 @@ class DjangoStore(DatabaseStore):
             )
         with transaction.atomic(connection.alias):
             yield
-        if is_manual and is_in_worker:
-            connection.commit()
+        if is_manual and is_in_worker and not commit_after_call(connection):
+            connection.commit()  # it is on another thread than the worker, as in an asyncio run
 
     @contextmanager
     def _watching_other_databases(self) -> Iterator[None]:
         with ExitStack() as stack:
             for alias in connections:
                 if alias != self._using:
-                    with suppress(ImproperlyConfigured):  # an unused alias may lack its driver
+                    with suppress(Exception):  # an unused alias may lack its driver or library
                         stack.enter_context(_wrapped(connections[alias], self._note))
             yield
 

@@ -13,7 +13,7 @@ from tests.fixtures.waiting import until
 pytestmark = pytest.mark.cluster
 
 TESTS = """
-import io, json
+import io, json, threading
 from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
 from django.db import IntegrityError, close_old_connections, connection, transaction
@@ -64,7 +64,24 @@ class InTestCase(TestCase):
         Group.objects.create(name="buyers")
         self.assertEqual(OutboxRow.objects.count(), 1)
 
+    def test_statements_run_on_the_thread_that_knows_the_tenant(self):
+        tenant = threading.local()
+        tenant.name = "north"
+        names = set()
+
+        def choose_schema(execute, *others):
+            names.add(getattr(tenant, "name", None))
+            return execute(*others)
+
+        with LocalBroker(redirect=True), connection.execute_wrapper(choose_schema):
+            call_command("ringlog_relay", "--until-end")
+        self.assertEqual(names, {"north"})
+
 class WithTransactions(TransactionTestCase):
+    def test_send_is_one_query(self):
+        with self.assertNumQueries(1):
+            outbox.send("orders", 1)
+
     def test_handler_that_closes_its_connection_is_told(self):
         if connection.vendor != "sqlite":  # Django never closes a database in memory
             book = idempotent(DjangoStore(), name="book")(
@@ -133,7 +150,7 @@ def manage(database_url, tmp_path):
 def test_project_passes_its_tests(manage):
     with manage("test", "shop_tests") as tests:
         assert tests.exit_code() == 0, tests.log
-    assert "Ran 7 tests" in tests.log
+    assert "Ran 9 tests" in tests.log
 
 
 SET_UPS = """
@@ -143,7 +160,7 @@ from django.core import checks
 from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.test import SimpleTestCase, override_settings
-from ringlog.client import Consumer, Record
+from ringlog.client import Consumer, Record, RejectRecord
 from ringlog.django import DjangoStore, outbox
 from ringlog.django.models import OutboxRow
 from ringlog.idempotency import idempotent
@@ -161,7 +178,12 @@ with case.assertLogs("ringlog.outbox", "ERROR") as logs, transaction.atomic("ord
     outbox.send("first", 1)
 assert "using='orders'" in logs.output[0]
 with override_settings(DATABASE_ROUTERS=[Router()]):
-    assert [one.id for one in checks.run_checks()] == ["ringlog.W001"]
+    assert [one.id for one in checks.run_checks()] == ["ringlog.I001"]
+    call_command("check", "--fail-level=WARNING")
+    with transaction.atomic("orders"):
+        outbox.send("routed", 1, using=None)
+        assert OutboxRow.objects.using("orders").count() == 1
+        transaction.set_rollback(True, "orders")
     book = idempotent(DjangoStore(), name="book")(lambda one: Group.objects.create(name=one.topic))
     with case.assertLogs("ringlog.outbox", "ERROR") as logs:
         book(Record(topic="first"))
@@ -215,6 +237,26 @@ with LocalBroker() as broker:
         consumer.run(handle, until_end=True)
 assert results == [True, False, True, True]
 assert stored() == ["one", "two"]
+connection.close()
+
+def commit_or_roll_back(record):
+    name = record.value.decode()
+    Group.objects.filter(name=name).update(name=name)  # SQLite begins only at a write
+    manual(Record(topic=name))
+    if name == "declined":
+        transaction.rollback()
+        raise RejectRecord(name)
+    transaction.commit()
+
+with LocalBroker() as broker:
+    broker.produce("names", "declined", "zero")
+    with Consumer("names", group_id="g", bootstrap_servers=broker.address) as consumer:
+        consumer.run(commit_or_roll_back, until_end=True)
+assert stored() == ["one", "two", "zero"]
+
+# An alias that is never used may lack its driver.
+connections.settings["legacy"] = connection.settings_dict | {"ENGINE": "django.db.backends.oracle"}
+assert manual(Record(topic="beside an unused alias"))
 """
 
 
@@ -243,6 +285,19 @@ def test_relay_command_leaves_a_silent_connection(manage, shop, local, postgres,
             relay.terminate()
             assert relay.exit_code() == 0
     assert relay.log.endswith("sent 1 row\n")
+
+
+def test_relay_logs_although_an_app_has_disabled_existing_loggers(manage, local, tmp_path):
+    code = "import logging.config\nlogging.config.dictConfig({'version': 1})\n"
+    (tmp_path / "accounts").mkdir()
+    (tmp_path / "accounts" / "models.py").write_text(code)
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write("INSTALLED_APPS.append('accounts')\n")
+    with manage("migrate") as migration:
+        assert migration.exit_code() == 0, migration.log
+    with manage("ringlog_relay", "--until-end", "-b", local.address) as relay:
+        assert relay.exit_code() == 0, relay.log
+    assert "relaying as" in relay.log
 
 
 def test_relay_command_outlasts_a_restart_of_the_database(manage, database_url, local, request):

@@ -50,6 +50,7 @@ def test_rows_of_other_schemas_are_reported_until_each_has_a_relay(shop, local, 
     with pytest.raises(RinglogError, match=r"""schemas 'North "1"', 'south'.*--schema"""):
         shop.drain(local.address)
     shop.drain(local.address, schema="public")
+    shop.drain(local.address, url=f"{shop.url}?options=-csearch_path%3Dpublic")
     shop.send("orders", "public")
     shop.drain(local.address)  # an outbox that is in use goes on working, also without rows
     shop.drain(local.address)

@@ -12,7 +12,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 from opentelemetry import baggage, context, trace
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from sqlalchemy.orm import registry
+from sqlalchemy.orm import defer, registry
 
 from ringlog._outbox.rows import MAX_ROW_BYTES
 from ringlog.client import InvalidArgument, RecordTooLarge, SerializationFailed
@@ -172,6 +172,29 @@ def test_serializer_sees_a_column_that_the_flush_has_computed(small_shop):
         session.add(account := Account(id=1, version=sa.literal(3) + 4))
         outbox.send(session, "orders", account, value_serializer=version_in_dict)
     assert small_shop.sql("SELECT record_value FROM ringlog_outbox") == [b"7"]
+
+
+def test_stored_object_is_serialized_with_its_history(small_shop):
+    def old_version(account):
+        return b"%d" % sa.inspect(account).attrs.version.history.deleted[0]
+
+    small_shop.sql("INSERT INTO account VALUES (1, 5)")
+    with small_shop.sessions.begin() as session:
+        account = session.get(Account, 1)
+        account.version = 6
+        session.add(Account(id=2, version=0))
+        outbox.send(session, "orders", account, value_serializer=old_version)
+    assert small_shop.sql("SELECT record_value FROM ringlog_outbox") == [b"5"]
+
+
+def test_deleted_object_can_still_load_a_column(small_shop):
+    small_shop.sql("INSERT INTO account VALUES (1, 5)")
+    with small_shop.sessions.begin() as session:
+        session.autoflush = False
+        account = session.get(Account, 1, options=[defer(Account.version)])
+        session.delete(account)
+        outbox.send(session, "orders", account, value_serializer=lambda one: b"%d" % one.version)
+    assert small_shop.sql("SELECT record_value FROM ringlog_outbox") == [b"5"]
 
 
 def version_in_dict(account):
