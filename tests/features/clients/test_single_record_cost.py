@@ -14,6 +14,8 @@ import pytest
 from ringlog.client import Admin, AsyncBatchProducer, AsyncConsumer, BatchProducer, Consumer
 from ringlog.client.consumer.shared_consumer import SharedConsumer
 from ringlog.client.fetch import io_driver
+from ringlog.client.group import io_driver as group_driver
+from ringlog.client.group import member
 from ringlog.client.network.shared_io import SharedIo
 from ringlog.client.producer.sending import lone_sender
 from tests.fixtures.broker import InProcessBroker
@@ -175,3 +177,25 @@ def test_taking_leased_records_does_not_wake_a_lingering_member(address, monkeyp
             after_taking = calls.python[calls.python.index("Poller._on_progress") :]
             wakeups.append(after_taking.count("FetchAgent.wake"))
     assert min(wakeups) == 0
+
+
+@pytest.mark.parametrize("consume", [consume_blocking, consume_shared, consume_asyncio])
+def test_a_member_that_keeps_up_takes_a_lease_without_a_full_step(address, consume, monkeypatch):
+    for module in (member, group_driver):
+        monkeypatch.setattr(module, "TICK_MS", 600_000)  # a tick would fall into some records
+    settings = {"bootstrap_servers": address, "group_id": "g", "group_mode": "shared"}
+    delivered = queue.SimpleQueue()
+    costs = []
+    with BatchProducer(address) as producer, ThreadPoolExecutor(1) as pool, Calls() as calls:
+        sys.setprofile(None)  # count only the consumer's threads
+        done = pool.submit(consume, settings, lambda got: delivered.put((got, calls.take()[0])))
+        for offset in range(RECORDS):
+            producer.send(*RECORD).result()
+            (record,), python = delivered.get(timeout=WAIT_TIMEOUT_S)
+            assert record.offset == offset
+            costs.append(python)
+        done.result()
+    assert any(
+        "LeaseAcquirer._on_response" in python and "GroupCore.step" not in python
+        for python in costs
+    )

@@ -230,3 +230,53 @@ def test_only_a_coordinator_since_0_9_gets_the_long_wait(version, is_long) -> No
     world.reply(world.take(ApiKey.VERSIONS), handshake)
     wait_ms = ACQUIRE_WAIT_MS if is_long else client.member.wait_ms
     assert world.take(ApiKey.ACQUIRE).body.wait_ms == wait_ms
+
+
+def with_new_lease(count: int) -> Client:
+    """Return a member whose request for up to 500 leases has just been granted `count`."""
+    world, client = joined(0, group_mode="shared")
+    client.handle_events()
+    world.leader.append(0, count)
+    (ask,) = (one for one, _ in client.outstanding if isinstance(one.body, AcquireRequest))
+    ask.on_response(Response(AcquireResponse([Acquired("t", UUID, 0, 0, count, 1)])), world.now_ms)
+    return client
+
+
+def answer_fetch(client: Client) -> None:
+    world = client.world
+    (fetch,) = client.ranges.build_requests(world.now_ms, world.metadata)
+    client.ranges.on_response(fetch, world.leader.answer(fetch), world.now_ms)
+
+
+def test_short_step_reads_a_lease_and_asks_for_the_next() -> None:
+    client = with_new_lease(2)
+    core = client.core
+    (ask,) = core.step_leases(client.world.now_ms)
+    assert [one.ranges for one in ask.body.held] == [[0, 2]]
+    assert core.leases.awaits_new_records
+    assert not core.leases.has_fetched_all
+    answer_fetch(client)
+    assert core.leases.has_fetched_all
+    client.fill()
+    assert [one.offset for one in client.prefetched.take(10)] == [0, 1]
+
+
+def test_short_step_is_not_enough_after_a_full_lease() -> None:
+    client = with_new_lease(ACQUIRE_RECORDS)
+    client.core.step_leases(client.world.now_ms)
+    assert not client.core.leases.awaits_new_records
+
+
+@pytest.mark.parametrize("change", ["pause", "stop", "isolation"])
+def test_short_step_reads_nothing_after_a_change_that_no_step_has_seen(change) -> None:
+    client = with_new_lease(2)
+    core, world = client.core, client.world
+    if change == "pause":
+        core.pause([ZERO], client.prefetched, is_all=False)
+    elif change == "stop":
+        core.stop()
+    else:
+        core.in_flight.set_isolating(is_isolating=True)
+    core.step_leases(world.now_ms)
+    assert client.ranges.build_requests(world.now_ms, world.metadata) == []
+    assert not core.leases.awaits_new_records
