@@ -2,6 +2,7 @@
 
 import itertools
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
 
@@ -81,3 +82,27 @@ def test_commit_after_a_cancelled_poll_acks_only_what_later_polls_returned(most)
         assert host.coordinator.ledger(0).committed == 2 + most
         application._drain()
         assert deliveries(application) == [(offset, 1) for offset in range(5)]
+
+
+def test_nothing_is_taken_on_arrival_while_another_thread_takes(monkeypatch):
+    with after_arrival() as (application, poll), ThreadPoolExecutor(1) as io_thread:
+        consumer, host = application.consumer, application.host
+        assert not application._advance(poll)
+        waiting = consumer._do_poll(3_600, 500)
+        assert application._advance(waiting)
+        take = consumer._poller._take
+
+        def take_after_two_responses(*arguments):
+            for _ in range(2):
+                host.append(0, "plain", 1)
+                io_thread.submit(host.run).result()
+            return take(*arguments)
+
+        consumer._changed.release()
+        with monkeypatch.context() as patched:
+            patched.setattr(consumer._poller, "_take", take_after_two_responses)
+            assert not application._advance(consumer._do_poll(0, 500))
+        consumer._changed.acquire()
+        waiting.close()
+        application._drain()
+        assert deliveries(application) == [(offset, 1) for offset in range(7)]
