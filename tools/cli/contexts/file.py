@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.config import bootstrap_addresses
+from ringlog.storage.shell import shell_command
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 _NAME_RULE = "use up to 64 letters, digits, dots, dashes and underscores"
@@ -72,7 +73,8 @@ def add(context: Context) -> None:
         if context.name in contexts:
             raise InvalidArgument(
                 f"context {context.name!r} already exists",
-                hint=f"to replace it, first run ringlog context remove {context.name}",
+                hint="to replace it, first run "
+                + shell_command("ringlog context remove", context.name),
             )
         return f"{text.rstrip()}\n\n{table}".lstrip(), contexts | {context.name: context}
 
