@@ -192,6 +192,7 @@ def test_reopening_needs_a_lifespan_and_a_pause(capfd, options, complaint):
         ("in_pool", signal.SIGHUP),
     ],
 )
+@pytest.mark.usefixtures("no_ignored_signals")
 def test_a_job_that_is_stopped_exits_with_the_signals_code(shop, words, number):
     (shop.folder / "hold").touch()
     shop.send({"total": 1}, {"total": 2})
