@@ -19,7 +19,8 @@ from tests.repo.test_packaging import copy_tree, install
 
 IMPORT = re.compile(r"(?:^ *|`)from (ringlog[\w.]*) import (\([^)]*\)|[\w, ]+)", re.MULTILINE)
 TABLE_ROW = re.compile(r"^\| `(ringlog[\w.]*)` \| (`[A-Z].*`) \|$", re.MULTILINE)
-DOTTED_CLASS = re.compile(r"`(ringlog[a-z_.]*)\.([A-Z]\w+)`")
+# The ids of Django's system checks, such as `ringlog.E001`, are not classes.
+DOTTED_CLASS = re.compile(r"`(ringlog[a-z_.]*)\.([A-Z][A-Za-z]\w*)`")
 NOT_A_TYPE = {"Any", "Unknown", "object", "builtins.object"}
 MISSPELLED = [("ringlog", "Consumr"), ("ringlog.client", "Consumr"), ("ringlog.testing", "Brokr")]
 
