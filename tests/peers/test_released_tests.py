@@ -99,6 +99,8 @@ def module_name(path):
 
 def with_moved_modules(text, moved):
     """Rewrite `a.b.module`, and `from a.b import module`, for each module that has moved."""
+    if not moved:
+        return text
 
     def each_import(found):
         indent, package, names = found.groups()
