@@ -100,7 +100,8 @@ def test_groups_share_one_table_of_topics_even_after_their_members_left():
         bench.create(f"topic-{number}", 1)
         bench.advance(100)
     gc.collect()
-    shapes = (one.get("marker-of-a-table") for one in gc.get_objects() if isinstance(one, dict))
+    # `isinstance` would evaluate lazy proxies that other tests have imported, such as Django's.
+    shapes = (one.get("marker-of-a-table") for one in gc.get_objects() if type(one) is dict)
     assert sum(type(shape).__name__ == "TopicShape" for shape in shapes) == 1
 
 
