@@ -101,7 +101,8 @@ def test_groups_share_one_table_of_topics_even_after_their_members_left():
         bench.advance(100)
     gc.collect()
     # `isinstance` would evaluate lazy proxies that other tests have imported, such as Django's.
-    shapes = (one.get("marker-of-a-table") for one in gc.get_objects() if type(one) is dict)
+    tables = [one for one in gc.get_objects() if issubclass(type(one), dict)]
+    shapes = (dict.get(one, "marker-of-a-table") for one in tables)
     assert sum(type(shape).__name__ == "TopicShape" for shape in shapes) == 1
 
 
