@@ -32,7 +32,7 @@ from ringlog.registry.zookeeper.connection import LinkLost
 from ringlog.services.mirror.drain import Drain
 from ringlog.services.mirror.failback import set_aside
 from ringlog.services.mirror.groups import GroupCopier
-from ringlog.services.mirror.pairing import Options, check_pair, is_partner, join
+from ringlog.services.mirror.pairing import DEMOTED, Options, check_pair, is_partner, join
 from ringlog.services.mirror.records import Route
 from ringlog.services.mirror.replication import Progress
 from ringlog.services.mirror.sites import (
@@ -304,5 +304,7 @@ class Promoter:
             source.change_topics(marks)  # after an error, the failback does it
             with suppress(MirrorConflict):  # a running mirror was faster
                 join(self._target, source, here, there, Options())
+                # Not a warning: `mirror promote` must print the same whichever was faster.
+                log.info(DEMOTED, source.servers)
         except RinglogError as error:
             log.warning("the source is read-only, and the mirror will make it a standby: %s", error)

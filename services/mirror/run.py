@@ -17,6 +17,7 @@ from ringlog.client.errors import (
 )
 from ringlog.services.mirror.failover import FailoverWatch, Standby
 from ringlog.services.mirror.pairing import (
+    DEMOTED,
     Options,
     arm_or_disarm,
     check_pair,
@@ -109,6 +110,8 @@ class Mirror:
         if not is_same_epoch or not here.record.peer or self._joined_epoch != here.record.epoch:
             sites = (source, target, here, there)
             join(*sites, complete_options(*sites, self._options))
+            if theirs is not None and theirs.role != "standby":
+                log.warning(DEMOTED, target.servers)
             self._joined_epoch, self._options = ours.epoch if ours else 1, Options()
             log.info("mirroring from %s to %s", source.servers, target.servers)
             return True

@@ -40,7 +40,10 @@ def test_the_runbook(pair, mirror_command):
 
     code, _, said = mirror_command("promote", "--target", second.address)
     assert code == 0
-    assert "no record was lost" in said
+    # No mirror is running, so the command itself demotes the source. It prints the same either way.
+    assert said.splitlines() == [
+        f"the target is now the primary and {first.address} its standby; no record was lost"
+    ]
     assert "already the primary" in mirror_command("promote", "--target", second.address)[2]
 
     second.stop()
