@@ -8,6 +8,7 @@ from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
 from ringlog.client.fetch.requests import LeaderRequest
+from ringlog.client.group.config import PauseConfig
 from ringlog.client.group.joining.coordinator_client import CoordinatorRequest
 from ringlog.client.group.joining.membership import Member
 from ringlog.client.group.joining.rebalance_listener import Notice
@@ -36,7 +37,9 @@ _ids = itertools.count(1)
 class Client:
     """One simulated consumer: its group core, fetchers and prefetch queue."""
 
-    def __init__(self, world: "GroupWorld", reset_ms: int = EARLIEST) -> None:
+    def __init__(
+        self, world: "GroupWorld", reset_ms: int = EARLIEST, pause: PauseConfig | None = None
+    ) -> None:
         self.world = world
         rng = random.Random(1)
         self.member = Member(
@@ -50,7 +53,12 @@ class Client:
         self.fetcher = Fetcher(LIMITS, reset="earliest", backoff=Backoff(), rng=rng)
         self.ranges = Fetcher(LIMITS, reset=RESET_BY_OWNER, backoff=Backoff(), rng=rng)
         self.core = ScannedCore(
-            self.member, self.fetcher, self.ranges, reset_ms=reset_ms, request_timeout_ms=3_000
+            self.member,
+            self.fetcher,
+            self.ranges,
+            reset_ms=reset_ms,
+            request_timeout_ms=3_000,
+            pause=pause,
         )
         lock = contextlib.nullcontext()
         self.sources = [RecordDecoder(one, lock, None, None) for one in (self.ranges, self.fetcher)]
@@ -188,7 +196,7 @@ class GroupWorld:
         self.silent: set[int] = set()
         """The brokers whose responses are withheld until the next `append`."""
 
-    def client(self, **settings: int) -> Client:
+    def client(self, **settings: object) -> Client:
         client = Client(self, **settings)
         self.clients.append(client)
         return client
