@@ -32,8 +32,17 @@ from ringlog.tools.cli import cli
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.broker import InProcessBroker
 
+
+def numbers(release):
+    """Return a name such as `0_10_0` as numbers. As text, it would come before `0_2_0`."""
+    return tuple(map(int, release.split("_")))
+
+
 FOLDER = Path(__file__).parent
-RELEASES = {path.stem[4:]: json.loads(path.read_text()) for path in sorted(FOLDER.glob("api_*"))}
+RELEASES = {
+    release: json.loads((FOLDER / f"api_{release}.json").read_text())
+    for release in sorted((path.stem[4:] for path in FOLDER.glob("api_*")), key=numbers)
+}
 # A module's API is its `__all__`, or else the names that it defines and that the docs mention.
 MODULES = """
     client client.cluster_info client.group_info client.topic_info client.tracing envelope
@@ -297,7 +306,7 @@ def main(release):
     for section, entries in sections.items():
         known = [  # `ringlog.client` also exports what the snapshot of 0.1.0 has in its modules
             earlier[home]
-            for earlier in (RELEASES[name] for name in RELEASES if name < release)
+            for earlier in (RELEASES[name] for name in RELEASES if numbers(name) < numbers(release))
             for home in earlier
             if section in (home, home.rpartition(".")[0], home.rpartition(".aio.")[0])
         ]

@@ -15,6 +15,7 @@ from tests.compat import (
     level_7_data,
     level_8_data,
     level_9_data,
+    level_10_data,
     sample_data,
 )
 from tests.fixtures.broker import InProcessBroker
@@ -35,6 +36,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_7_0", [level_7_data]),
         ("0_8_0", [level_8_data]),
         ("0_9_0", [level_9_data]),
+        ("0_10_0", [level_10_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):

@@ -50,10 +50,11 @@ COMMITS = {
     "0.7.0": "76051c14",
     "0.8.0": "9d8980e5",
     "0.9.0": "f4fb4a9d",
+    "0.10.0": "19c3483b",
 }
 only_0_1_0 = pytest.mark.parametrize("release", ["0.1.0"], indirect=True)
 RUN_CLI = "from ringlog.tools.cli import main; sys.exit(main())"
-# This broker has eight more features, which need levels 3 to 10.
+# This broker has nine more features, which need levels 3 to 11.
 RUN_WITH_FEATURES = (
     "from ringlog.registry.features import TOPIC_FEATURES, Feature; "
     "TOPIC_FEATURES['retention.ms=333333'] = Feature(3, 'test'); "
@@ -63,7 +64,8 @@ RUN_WITH_FEATURES = (
     "TOPIC_FEATURES['retention.ms=777777'] = Feature(7, 'test'); "
     "TOPIC_FEATURES['retention.ms=888888'] = Feature(8, 'test'); "
     "TOPIC_FEATURES['retention.ms=999999'] = Feature(9, 'test'); "
-    f"TOPIC_FEATURES['retention.ms=101010'] = Feature(10, 'test'); {RUN_CLI}"
+    "TOPIC_FEATURES['retention.ms=101010'] = Feature(10, 'test'); "
+    f"TOPIC_FEATURES['retention.ms=111111'] = Feature(11, 'test'); {RUN_CLI}"
 )
 RUN_SAMPLE = f"import runpy; runpy.run_path({sample_data.__file__!r}, run_name='__main__')"
 
@@ -356,7 +358,9 @@ def test_mixed_cluster_stores_each_dead_letter_once(release, zookeeper, tmp_path
 
 
 @pytest.mark.parametrize(
-    "release", ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"], indirect=True
+    "release",
+    ["0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"],
+    indirect=True,
 )
 def test_transactions_and_scheduled_records_span_a_rolling_upgrade(links, zookeeper, tmp_path):
     programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
@@ -489,6 +493,7 @@ def test_old_client_gets_an_error_at_the_first_gap(release, tmp_path, group_id):
         ("0.7.0", 7, {"retention.ms": 777777}, {"retention.ms": 888888}),
         ("0.8.0", 8, {"retention.ms": 888888}, {"retention.ms": 999999}),
         ("0.9.0", 9, {"retention.ms": 999999}, {"retention.ms": 101010}),
+        ("0.10.0", 10, {"retention.ms": 101010}, {"retention.ms": 111111}),
     ],
     indirect=["release"],
 )
@@ -546,6 +551,7 @@ def test_release_runs_until_a_newer_feature_is_used(
         ("0.7.0", False),
         ("0.8.0", False),
         ("0.9.0", False),
+        ("0.10.0", False),
     ],
     indirect=["release"],
 )
@@ -705,7 +711,7 @@ def test_a_release_refuses_a_journal_until_it_is_replayed(release, replayed_by, 
 
 
 @pytest.mark.parametrize(
-    "release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"], indirect=True
+    "release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"], indirect=True
 )
 @pytest.mark.parametrize("is_replaced", [False, True])
 def test_a_release_replays_the_journal_after_a_crash(release, is_replaced, tmp_path):

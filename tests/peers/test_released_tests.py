@@ -49,6 +49,34 @@ PUBLIC_SINCE = {
     ),
     "0.9.0": ("tests/frameworks/test_*.py", "tests/outbox/test_*.py"),
 }
+PUBLIC_IN_FEATURE_FOLDERS = (
+    *(
+        f"tests/features/{folder}/test_*.py"
+        for folder in (
+            *("broker", "bulk_sends", "clients", "consumer", "dead_letters", "failures"),
+            *("file_jobs", "frameworks", "groups", "outbox", "producer", "replay", "terminal"),
+            *("testing_kit", "worker"),
+        )
+    ),
+    "tests/features/backup/test_live_target.py",
+    "tests/features/backup/test_offset_gap.py",
+    "tests/features/backup/test_restarting_workers.py",
+    "tests/features/backup/test_restore.py",
+    "tests/features/backup/test_selection.py",
+    "tests/features/pubsub/test_schemas.py",
+    "tests/features/queue/test_other_processes.py",
+    "tests/features/schemas/test_[at]*.py",
+    "tests/features/tiering/test_restore_stages.py",
+    "tests/cluster/test_cli_*.py",
+    "tests/cluster/test_client_rack.py",
+    "tests/repo/manual/test_docstring_examples.py",
+    "tests/repo/manual/test_example_programs.py",
+    "tests/unit/tools/cli/test_repeated.py",
+    "tests/unit/tools/cli/records/test_avro_files.py",
+    "tests/unit/tools/cli/records/test_files.py",
+    "tests/unit/tools/cli/records/test_kcat_dumps.py",
+)
+"""Replaces the two lists above from 0.10.0 on, which has a folder for each feature's tests."""
 MOVED = {
     "ringlog.client.group.failure_causes": "ringlog.client.group.failures.causes",
     "ringlog.tools.console": "ringlog.services.console",
@@ -147,19 +175,30 @@ def read_report(path):
     return passed, failed
 
 
+def public_tests(folder):
+    """Return the files of the release's tests that use the public API."""
+    releases = list(COMMITS)
+    so_far = releases[: releases.index(RELEASE) + 1]
+    if "0.10.0" in so_far:
+        patterns = PUBLIC_IN_FEATURE_FOLDERS
+    else:
+        patterns = PUBLIC_TESTS
+        for release in so_far:
+            patterns += PUBLIC_SINCE.get(release, ())
+    files = []
+    for pattern in patterns:
+        found = sorted(folder.glob(pattern))
+        assert found, f"release {RELEASE} has no {pattern}"
+        files += found
+    return files
+
+
 def test_only_the_listed_tests_of_the_release_fail(tmp_path):
     check_out_tests(tmp_path)
     command = [sys.executable, "-m", "pytest", "-q", "-n", "3", "-m", "not long and not peers"]
     command += ["--continue-on-collection-errors", "--tb=short"]
     command += ["--junitxml=report.xml", "-o", "junit_family=xunit1"]
-    releases = list(COMMITS)
-    patterns = list(PUBLIC_TESTS)
-    for release in releases[: releases.index(RELEASE) + 1]:
-        patterns += PUBLIC_SINCE.get(release, ())
-    for pattern in patterns:
-        files = sorted(tmp_path.glob(pattern))
-        assert files, f"release {RELEASE} has no {pattern}"
-        command += files
+    command += public_tests(tmp_path)
     done = subprocess.run(command, cwd=tmp_path, check=False)
     assert done.returncode in {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED}
 
