@@ -1,16 +1,18 @@
 """Per-key queues that implement `retry_order="key"` for one partition.
 
 A key has a queue only after one of its records has failed. The head of the queue is in flight or
-waiting for its retry. The other records wait for it, whether they have also failed or have never
-been delivered.
+waiting for its retry. Later records wait for it, whether they have also failed or have never been
+delivered. Older records that have not failed pass it, and are not queued.
 
 No record is delivered while an older record with the same key has failed and is unfinished. A
-queued record is released exactly once, when it becomes the head. Only a batch handler gets a
-key's due retries together with their head. Guarded by the consumer's lock.
+queued record is released exactly once: when it becomes the head, or with a long run of records that
+have not failed, which return to first delivery together. Only a batch handler gets a key's due
+retries together with their head. Guarded by the consumer's lock.
 """
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -85,11 +87,15 @@ class KeyQueues:
         self._key_at.update((one.offset, one.key) for one in records if one.key is not None)
 
     def admit(self, records: Iterable[Record]) -> list[Record]:
-        """Return the new records that can be delivered now, and queue the others."""
+        """Return the new records that can be delivered now, and queue the others.
+
+        A record that is older than its key's whole queue waits for nothing. The head cannot pass
+        it, because no redelivery is due before the fetch position has reached it.
+        """
         chosen = []
         for record in records:
             key, offset = record.key, record.offset
-            if key is not None and key in self._queues:
+            if key in self._queues and self._queues[key][0].start <= offset:
                 self._key_at[offset] = key
                 self._enqueue(key, Redelivery(offset, offset + 1, 1))
                 if not self.is_first(offset):
@@ -165,11 +171,12 @@ class KeyQueues:
         """Return the head of each queue."""
         return [queue[0] for queue in self._queues.values()]
 
-    def unfailed_queue_at(self, offset: int) -> list[int]:
-        """Return the offsets of the queue headed by `offset`, or [] if it has a failed record."""
-        queue = self._queues.get(self._key_at.get(offset), [])
-        is_new = queue and queue[0].start == offset and all(one.is_new for one in queue)
-        return [one.start for one in queue] if is_new else []
+    def unfailed_from(self, head: int) -> list[int]:
+        """Return the offsets of the queue with this head, up to its first failed record."""
+        queue = self._queues.get(self._key_at.get(head), [])
+        if not queue or queue[0].start != head:
+            return []
+        return [one.start for one in takewhile(attrgetter("is_new"), queue)]
 
     def _index(self, key: object, offset: int) -> int | None:
         queue = self._queues.get(key, ())

@@ -72,10 +72,12 @@ def test_new_record_older_than_the_whole_queue_goes_first() -> None:
     queues = KeyQueues()
     queues.note_keys([record(5)])
     list(queues.add_redelivery(Redelivery(5, 6, 2, 0)))
-    assert waits(queues, 3, 4) == [4]
-    assert not queues.is_first(5)
-    assert queues.finish([3, 4]) == [Redelivery(4, 5, 1, 0)]
-    assert queues.finish([4, 5]) == [Redelivery(5, 6, 2, 0)]
+    assert waits(queues, 3, 4, 6) == [6]
+    queues.note_keys([record(3), record(4)])
+    queues.fail(3, 4)
+    assert queues.must_wait(4)
+    assert queues.must_wait(5)
+    assert queues.finish([3, 4]) == [Redelivery(5, 6, 2, 0)]
 
 
 @pytest.mark.parametrize("settled", [[1, 2], [1, 3]])
