@@ -6,6 +6,7 @@ It keeps its state outside the coroutine, so a cancelled `anext` loses nothing (
 # ruff: noqa: SLF001 (an iteration uses the consumer's internal operations)
 
 import asyncio
+import sys
 from collections.abc import Iterator
 from itertools import repeat, starmap
 from typing import TYPE_CHECKING
@@ -15,6 +16,7 @@ from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.iterations import Iteration
 from ringlog.client.consumer.time_slices import time_slice
+from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
 from ringlog.client.runtime import forks
 
@@ -63,15 +65,21 @@ class RecordIterator(GeneratorMethods[Record]):
             self._next_yield_s = await consumer._client.yield_to_loop()
         elif group is not None and group.core.has_events:
             await consumer._run(consumer._poller.report())
-        elif not consumer._prefetched:
+        elif not consumer._prefetched or self._session_left_ns() <= 0:
             self._next_yield_s = await consumer._client.yield_to_loop()
             if not await consumer._run(consumer._do_fill()):
                 return False
         if not self._is_over:  # another task may have called `aclose`
             queued = starmap(consumer._prefetched.pop, repeat(()))
-            left_ns = int((self._next_yield_s - clock_s()) * 1e9)
+            left_ns = min(int((self._next_yield_s - clock_s()) * 1e9), self._session_left_ns())
             self._ready = time_slice(queued, None if group is None else group.core, left_ns)
         return True
+
+    def _session_left_ns(self) -> int:
+        """Return the time until the member's session may have expired, which ends a slice too."""
+        if self._group is None:
+            return sys.maxsize
+        return self._group.core.member.session_left_ms(monotonic_ms()) * 1_000_000
 
     def _begin(self, group: Group) -> None:
         loop = current_task_loop()

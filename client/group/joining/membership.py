@@ -314,7 +314,7 @@ class Member:
 
     def is_lapsed(self, now_ms: int) -> bool:
         """Return True if the session may have expired, judging by the local clock."""
-        return self._session_left_ms(now_ms) <= 0
+        return self.session_left_ms(now_ms) <= 0
 
     @property
     def is_subscribed(self) -> bool:
@@ -372,7 +372,7 @@ class Member:
         if self.state is MemberState.LEAVING:
             self._leave_heartbeat = self._numbers
         request = self._request(
-            0 if self._has_changes else max(0, self._session_left_ms(now_ms)) // 2
+            0 if self._has_changes else max(0, self.session_left_ms(now_ms)) // 2
         )
         if self._sends_topics:
             self._subscription_heartbeat = self._numbers
@@ -395,7 +395,7 @@ class Member:
         if self._grant_retry_ms is not None:
             waits.append(self._grant_retry_ms)
         if self.state is MemberState.IN:
-            waits.append(now_ms + self._session_left_ms(now_ms))
+            waits.append(now_ms + self.session_left_ms(now_ms))
         return min((when for when in waits if when > now_ms), default=None)
 
     def on_response(
@@ -516,7 +516,7 @@ class Member:
         if self._follows_pattern:
             self.unread_matches = error
 
-    def _session_left_ms(self, now_ms: int) -> int:
+    def session_left_ms(self, now_ms: int) -> int:
         """Return the remaining session time by the local clock, or a default before joining."""
         if self.confirmed_ms is None:
             return SESSION_TIMEOUT_MS
