@@ -21,6 +21,7 @@ from ringlog.client.tables.text import key_of
 from ringlog.services.files.blocks import Block
 from ringlog.services.files.folders import PathField, members
 from ringlog.services.files.formats.archives import DamagedArchive
+from ringlog.services.files.formats.avro_unions import NamedValue
 from ringlog.services.files.formats.avro_values import AvroValues, NoJsonForm
 from ringlog.services.files.formats.lines import BLOCK_ROWS, line_error, listed
 
@@ -72,6 +73,8 @@ class AvroReader:
         time_field: str | None,
         path_fields: Mapping[str, PathField],
         warn: Callable[[str], object],
+        *,
+        names_branches: bool = False,
     ) -> None:
         self._stream = _Stream(chunks)
         self._block_start = 0
@@ -81,7 +84,8 @@ class AvroReader:
             # The reader's schema is never used. With one, fastavro accepts a file whose schema has
             # defaults of the wrong type, as older Java writers allowed.
             self._file = fastavro.block_reader(cast("BinaryIO", self._stream), {"type": "null"})
-            self._values = AvroValues(json.loads(self._file.metadata["avro.schema"]), warn)
+            schema = json.loads(self._file.metadata["avro.schema"])
+            self._values = AvroValues(schema, warn, names_branches=names_branches)
         if path_fields and not self._values.are_records:
             raise InvalidArgument(
                 f"the folders' names hold {listed(path_fields)}, but the Avro rows are not records",
@@ -96,7 +100,7 @@ class AvroReader:
         self._time = self._cell(time_field)
 
     def blocks(self) -> Iterator[Block]:
-        """Yield all rows. The detail of each is its key and its time."""
+        """Yield all rows. The detail of each is its key and time, or None if it is not UTF-8."""
         for piece in self._pieces():
             for start in range(0, len(piece.rows), BLOCK_ROWS):
                 yield piece.cut(start, start + BLOCK_ROWS)
@@ -117,7 +121,7 @@ class AvroReader:
             if zlib.crc32(data.getvalue()) != stated:
                 raise ValueError("its checksum is wrong")
         rows: list[bytes] = []
-        details: list[tuple[bytes | None, bytes | None]] = []
+        details: list[tuple[bytes | None, bytes | None] | None] = []
         size_bytes = 0
         for _ in range(stored.num_records):
             if size_bytes >= HELD_BYTES:
@@ -126,19 +130,29 @@ class AvroReader:
                 details = []
                 size_bytes = 0
             try:
-                value = self._values.read(data)
-                rows.append(_encode(value))
+                row, detail = self._next_row(data)
             except (NoJsonForm, RecursionError) as error:
                 problem = (
                     f"has {error}" if isinstance(error, NoJsonForm) else "is nested too deeply"
                 )
                 hint = "it has no JSON form; correct the value, or leave the field out"
                 raise line_error(self._rows_done + len(rows) + 1, problem, hint, "row") from None
-            details.append((self._key(value), self._time(value)))
-            size_bytes += len(rows[-1])
+            rows.append(row)
+            details.append(detail)
+            size_bytes += len(row)
         if data.read(1):
             raise ValueError(f"it has more bytes than its {stored.num_records} rows take")
         yield self._numbered(rows, details)
+
+    def _next_row(self, data: BinaryIO) -> tuple[bytes, tuple[bytes | None, bytes | None] | None]:
+        start = data.tell()
+        try:
+            value = self._values.read(data)
+        except UnicodeDecodeError:
+            # A string states its length, so the rows after this one are still readable.
+            data.seek(start)
+            return self._values.read_invalid_text(data), None
+        return _encode(value), (self._key(value), self._time(value))
 
     def _numbered(self, rows: list[bytes], details: list[Any]) -> Block:
         first = self._rows_done + 1
@@ -161,8 +175,9 @@ class AvroReader:
 
         def cell(value: object) -> bytes | None:
             for step in steps:
+                value = value.value if isinstance(value, NamedValue) else value
                 value = value.get(step) if isinstance(value, dict) else None
-            return key_of(value)
+            return key_of(value.value if isinstance(value, NamedValue) else value)
 
         return cell
 

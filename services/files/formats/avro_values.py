@@ -5,6 +5,7 @@ its declared precision, and does not know nanoseconds. So each logical type in t
 name of our own, under which a conversion is registered in fastavro's table of logical types.
 """
 
+import json
 import math
 import struct
 from collections.abc import Callable, Sequence
@@ -15,10 +16,13 @@ from typing import Any, BinaryIO
 from uuid import UUID
 
 import fastavro
+import msgspec
 from fastavro import _read_py
 from fastavro.read import LOGICAL_READERS
 
 from ringlog.schemas import graph
+from ringlog.services.files.formats.avro_unions import alike_branches, name_of, with_name
+from ringlog.services.files.formats.lines import listed
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 the zone is added as text
 _DIGITS = {"millis": 3, "micros": 6, "nanos": 9}
@@ -99,15 +103,19 @@ LOGICAL_READERS.update(
 class AvroValues:
     """Decodes the values of one schema."""
 
-    def __init__(self, schema: object, warn: Callable[[str], object]) -> None:
+    def __init__(
+        self, schema: object, warn: Callable[[str], object], *, names_branches: bool
+    ) -> None:
         """Raises ValueError for an invalid schema."""
         self._root = graph.linked(schema)
         self._warn = warn
+        self._names_branches = names_branches
         self._is_prepared: dict[str, bool] = {}
         """Has each named type that was reached. It is False while its fields are being prepared."""
         self._is_recursive = False
-        self._prepare(self._root, "")
-        self._schema = graph.holder(type=self._root)
+        prepared = graph.linked(schema)  # a copy, since names of fields are looked up in `_root`
+        self._prepare(prepared, "")
+        self._schema = graph.holder(type=prepared)
         # The compiled reader has no recursion limit, so deeply nested data would crash the process.
         self._read = (_read_py if self._is_recursive else fastavro).schemaless_reader
         self.are_records = all(one["type"] == "record" for one in graph.branches(self._root))
@@ -117,6 +125,16 @@ class AvroValues:
     def read(self, stream: BinaryIO) -> Any:  # noqa: ANN401 any value of JSON, or bytes
         """Decode the next value. Raises NoJsonForm, or any error for malformed data."""
         return self._read(stream, self._schema)["value"]
+
+    def read_invalid_text(self, stream: BinaryIO) -> bytes:
+        """Return the next value as JSON, whose strings keep the bytes that are not UTF-8."""
+        try:
+            found: Any = self._read(stream, self._schema, handle_unicode_errors="surrogateescape")
+        except UnicodeDecodeError:  # fastavro's reader in Python ignores that option for a map
+            raise NoJsonForm("a map with a key that is not UTF-8") from None
+        value = msgspec.to_builtins(found["value"])
+        text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+        return text.encode(errors="surrogateescape")
 
     def has_field(self, steps: Sequence[str]) -> bool:
         """Return True if a value can have the nested field that these names lead to."""
@@ -141,6 +159,21 @@ class AvroValues:
                 for field in one.get("fields", ()):
                     self._prepare(field["type"], field["name"])
                 self._is_prepared[one["name"]] = True
+        if isinstance(node, list):
+            self._prepare_union(node, field_name)
+
+    def _prepare_union(self, union: list[graph.Node], field_name: str) -> None:
+        alike = alike_branches(union)
+        if self._names_branches:
+            for index in alike:
+                union[index] = with_name(union[index])
+        elif alike:
+            owner = f"the field {field_name!r}" if field_name else "the schema"
+            names = listed(name_of(union[index]) for index in alike)
+            self._warn(
+                f"{owner} has a union whose branches {names} look alike in JSON, so the records "
+                "will not say which branch a value had; to keep that, add --avro-union-names"
+            )
 
     def _rename_logical_type(self, node: graph.Node, field_name: str) -> None:
         logical = str(node.pop("logicalType", ""))

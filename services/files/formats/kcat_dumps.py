@@ -15,6 +15,10 @@ DUMP_START = re.compile(
     rb'\s*\{"topic": ?"[\w.-]+", ?"partition": ?\d+, ?"offset": ?\d+, ?"(tstype|broker)":'
 )
 DUMP_ADVICE = "to restore the keys, times, headers and tombstones, use --format kcat"
+REPLACED_WARNING = (
+    "has the character U+FFFD, which jq and editors put in place of bytes that are not UTF-8. If "
+    "the dump went through such a tool, its binary records are damaged; load the original dump"
+)
 MAX_ESCAPE_BYTES = len(r"\u0000")
 """A line can be this many times as long as its record."""
 
@@ -36,6 +40,13 @@ def kcat_record(number: int, line: bytes) -> Content:
     except (ValueError, TypeError, RecursionError) as error:
         problem = f"is not a record as kcat prints it ({error})"
     raise line_error(number, problem, _HINT)
+
+
+def has_replacement_character(content: Content) -> bool:
+    """Return True if a record's key, value or headers have U+FFFD."""
+    key, value, headers, _ = content
+    parts = [key, value, *(part for name, text in headers for part in (name.encode(), text))]
+    return any(part and b"\xef\xbf\xbd" in part for part in parts)
 
 
 def _record(pairs: object) -> Content:

@@ -32,6 +32,24 @@ def test_a_cut_avro_file_fails_after_the_others_and_is_continued(target):
     assert target.values() == [*ROWS[:200], 7, *ROWS[200:]]
 
 
+def test_a_string_that_is_not_utf8_is_set_aside_once(target):
+    append("in/a.avro", avro_file("string", ["a", "Zo?", "b"]).replace(b"Zo?", b"Zo\xeb"))
+    assert "row 2 of the input has a string that is not UTF-8" in target.job("in", code=2)
+    for _ in range(2):
+        target.job("in", "--bad-rows=bad")
+    assert target.values() == ["a", "b"]
+    assert len(Path("bad").read_text().splitlines()) == 1
+
+
+def test_naming_the_branches_later_repeats_no_row(target):
+    content = avro_file(["string", "bytes"], ["a"] * 200, sync_interval=100)
+    append("in/a.avro", content[:-30])
+    target.job("in", "--files-are=deliveries", code=2)
+    stored = target.values()
+    target.job("in", "--files-are=deliveries", "--avro-union-names", code=2)
+    assert target.values() == stored != []
+
+
 def test_a_growing_dump_of_kcat_is_sent_once(target):
     line = b'{"ts":1700000000000,"headers":["h","1"],"key":"k","payload":%b}\n'
     dump = line % b'"\xff\\u0000"' + line % b"null"

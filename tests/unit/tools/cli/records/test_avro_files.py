@@ -1,5 +1,6 @@
 """`ringlog produce` with Avro container files."""
 
+import base64
 import gzip
 import io
 import json
@@ -113,6 +114,118 @@ def test_nested_keys_bad_rows_and_skip(shell, tmp_path):
     shell.produce(content, "--key-field=user.id", "--skip=1", f"--bad-rows={tmp_path}/bad")
     assert [one.key for one in records(shell)] == [b"1", b"3"]
     assert json.loads((tmp_path / "bad").read_text())["row"] == '{"user":null}'
+
+
+def enum(name, *symbols):
+    return {"type": "enum", "name": name, "symbols": symbols}
+
+
+def named(name, value):
+    return {"-type": name, "value": value}
+
+
+IN = record("bank.In", amount="long")
+OUT = record("bank.Out", amount="long")
+FIVE = {"amount": 5}
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+@pytest.mark.parametrize(
+    ("union", "written", "expected"),
+    [
+        (
+            ["null", IN, OUT, record("Closed", why="string")],
+            [("bank.In", FIVE), ("bank.Out", FIVE), None, {"why": "a"}],
+            [{"-type": "bank.In"} | FIVE, {"-type": "bank.Out"} | FIVE, None, {"why": "a"}],
+        ),
+        (
+            [IN, {"type": "map", "values": "long"}],
+            [("bank.In", FIVE), ("map", FIVE)],
+            [{"-type": "bank.In"} | FIVE, named("map", FIVE)],
+        ),
+        (
+            ["bytes", "string", "long"],
+            [b"a", "YQ==", 1],
+            [named("bytes", "YQ=="), named("string", "YQ=="), 1],
+        ),
+        (
+            [enum("A", "X"), enum("B", "X", "Y")],
+            [("A", "X"), ("B", "X")],
+            [named("A", "X"), named("B", "X")],
+        ),
+        (
+            [logical("int", "date"), "string"],
+            [("int", 0), ("string", "1970-01-01")],
+            [named("int", "1970-01-01"), named("string", "1970-01-01")],
+        ),
+        (["int", "long"], [("int", 1), ("long", 1)], [named("int", 1), named("long", 1)]),
+    ],
+)
+def test_branches_that_look_alike_get_a_warning_or_names(
+    shell, union, written, expected, is_nested
+):
+    owner = "the schema"
+    if is_nested:
+        owner = "the field 'events'"
+        union = record(events={"type": "array", "items": union})
+        written = [{"events": written}]
+        expected = [{"events": expected}]
+    content = avro_file(union, written)
+    assert "warning" not in shell.produce(content, "--avro-union-names")
+    assert values(shell) == expected
+    warnings = shell.produce(content)
+    assert warnings.count(f"{owner} has a union whose branches") == 1
+    assert "--avro-union-names" in warnings
+    assert "-type" not in json.dumps(values(shell)[len(expected) :])
+
+
+@pytest.mark.parametrize("options", [(), ("--avro-union-names",)])
+def test_branches_that_differ_need_no_warning_and_no_name(shell, options):
+    plain = ["null", "boolean", "long", "double", "string", {"type": "array", "items": "long"}]
+    schema = record(a=[*plain, IN, record("Other", n="long")], b=[enum("A", "X"), enum("B", "Y")])
+    rows = [{"a": FIVE, "b": "Y"}, {"a": 5.0, "b": "X"}]
+    assert "warning" not in shell.produce(avro_file(schema, rows), *options)
+    assert values(shell) == rows
+
+
+def test_a_name_is_added_only_in_the_union_and_changes_no_key(shell):
+    twin = record("Twin", id="long", first="bank.In", next=["null", "Row", "Twin"])
+    schema = record(id=["bytes", "string"], first=IN, next=["null", "Row", twin])
+    last = {"id": 2, "first": FIVE, "next": None}
+    content = avro_file(schema, [{"id": "k", "first": FIVE, "next": ("Twin", last)}])
+    for field in ("id", "next.first.amount"):
+        shell.produce(content, "--avro-union-names", f"--key-field={field}")
+    assert [one.key for one in records(shell)] == [b"k", b"5"]
+    row = {"id": named("string", "k"), "first": FIVE, "next": {"-type": "Twin"} | last}
+    assert values(shell) == [row, row]
+
+
+@pytest.mark.parametrize(
+    ("kind", "good", "bad"),
+    [
+        ("string", "a", "Zo?"),
+        ({"type": "map", "values": "long"}, {"a": 1}, {"Zo?": 1}),
+        (["string", "Row"], "a", {"text": "Zo?"}),
+    ],
+)
+def test_a_string_that_is_not_utf8_makes_one_bad_row(shell, tmp_path, kind, good, bad):
+    rows = [{"text": good}, {"text": bad}, {"text": good}]
+    content = avro_file(record(text=kind), rows).replace(b"Zo?", b"Zo\xeb")
+    error = shell.produce(content, code=Exit.USAGE)
+    assert "row 2 of the input has a string that is not UTF-8" in error
+    assert values(shell) == rows[:1]
+    shell.produce(content, "--skip=2")
+    shell.produce(content, f"--bad-rows={tmp_path}/bad")
+    assert values(shell) == rows[:1] * 4
+    aside = base64.b64decode(json.loads((tmp_path / "bad").read_text())["row_base64"])
+    assert json.loads(aside.replace(b"Zo\xeb", b"Zo?")) == rows[1]
+
+
+def test_a_map_key_that_is_not_utf8_stops_a_recursive_schema_at_its_row(shell):
+    schema = record(children={"type": "map", "values": "Row"})
+    content = avro_file(schema, [{"children": {"Zo?": {"children": {}}}}])
+    error = shell.produce(content.replace(b"Zo?", b"Zo\xeb"), code=Exit.USAGE)
+    assert "row 1 of the input has a map with a key that is not UTF-8" in error
 
 
 def test_a_folder_adds_its_fields_and_a_schema_file_is_not_sent(shell, tmp_path):

@@ -44,13 +44,26 @@ def test_keys_headers_times_and_tombstones_are_restored(shell):
 
 
 def test_binary_records_keep_every_byte(shell):
-    data = bytes(range(256)) + "ä\ufeff".encode() + b"\xed\xa0\x80\xc3"
+    data = bytes(range(256)) + "ä\ufeff\ufffd".encode() + b"\xed\xa0\x80\xc3"
     text = as_kcat_prints(data)
     warnings = shell.produce(
         line(b'"headers":["h",%b],"key":%b,"payload":%b' % ((text,) * 3)), *KCAT
     )
     assert "line 1 is not UTF-8" in warnings
+    assert "U+FFFD" not in warnings
     assert contents(shell) == [(data, data, [("h", data)], TIME)]
+
+
+@pytest.mark.parametrize("replaced", ["\ufffd".encode(), rb"\ufffd", rb"\uFFFD"])
+@pytest.mark.parametrize(
+    "rest", [b'"payload":"a%b"', b'"key":"%b","payload":null', b'"headers":["h","%b"],"payload":""']
+)
+def test_bytes_that_another_tool_has_replaced_get_one_warning(shell, rest, replaced):
+    about_it = line(rb'"payload":"the text \\ufffd"')
+    warnings = shell.produce(about_it + line(rest % replaced) * 2, *KCAT)
+    assert warnings.count("U+FFFD") == 1
+    assert "line 2 has the character U+FFFD" in warnings
+    assert len(records(shell)) == 3
 
 
 def test_a_record_may_be_smaller_than_its_escapes(shell):
