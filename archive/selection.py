@@ -7,10 +7,10 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
-from ringlog.archive.archive import Archive
+from ringlog.archive.archive import Archive, StoreFailed
 from ringlog.archive.backups import History
 from ringlog.archive.formats import Checkpoint, TopicBackup, time_of
-from ringlog.archive.stores import open_store
+from ringlog.archive.stores import ObjectStore, checked_url, open_store
 from ringlog.archive.target import ImportRefused, Target
 from ringlog.client.protocol.ancestors import SAVED_OFFSETS
 from ringlog.client.protocol.mirror import RESTORE_ORIGIN
@@ -22,6 +22,10 @@ from ringlog.storage.shell import shell_command
 MAX_READS_FOR_HINTS = 200
 """Once all topics are found, older checkpoints are read only to point to deleted topics."""
 MAX_NAMED = 20
+_MOUNT_HINT = (
+    "this command reads the store itself, and not through a broker, so run it where the brokers' "
+    "object_store is mounted, or give its path on this machine with --from"
+)
 
 
 class Chosen(NamedTuple):
@@ -33,21 +37,37 @@ class Chosen(NamedTuple):
     """False if it only comes along with the topic that it belongs to."""
 
 
+def open_on_this_machine(url: str) -> ObjectStore:
+    """Return the store that a command reads. Raises StoreFailed if its directory is absent."""
+    store = open_store(url)
+    if not checked_url(url).bucket:
+        try:
+            store.folders()
+        except FileNotFoundError:
+            cause = f"the store {url} does not exist on this machine"
+            raise StoreFailed(cause, hint=_MOUNT_HINT) from None
+        except OSError:
+            pass  # a user may be allowed to read one backup, but not to list the others
+    return store
+
+
 def find_archive(
     url: str, cluster_id: str | None, pattern: str | None = None, *, target: Target | None = None
 ) -> Archive:
     """Return the backup of a cluster, or the only one that can be meant. Raises ImportRefused."""
     target_id = target.admin.describe_cluster().cluster_id if target else ""
-    store = open_store(url)
+    store = open_on_this_machine(url)
     if cluster_id and re.fullmatch(r"[\w-]+", cluster_id):
         named = Archive(store, cluster_id)  # the user may have no right to read the others
         if any(named.ascending()):
             return named
     found = [one for one in Archive.all_in(store) if any(one.ascending())]
     if not found:
-        raise ImportRefused(
-            f"there is no backup in {url}", hint="give the URL that the brokers had as object_store"
-        )
+        if checked_url(url).bucket:
+            hint = "give the URL that the brokers had as object_store"
+            raise ImportRefused(f"there is no backup in {url}", hint=hint)
+        # The directory may be a mount point with nothing mounted.
+        raise ImportRefused(f"there is no backup in {url} on this machine", hint=_MOUNT_HINT)
     # New brokers start their own backup at once. It cannot be meant until it has had a topic.
     meant = [one for one in found if one.cluster_id != target_id or _has_had(one, pattern)] or found
     if target and len(meant) > 1:

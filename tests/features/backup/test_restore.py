@@ -159,6 +159,21 @@ def test_a_bad_object_is_named_and_the_restore_continues_once_it_is_back(site, m
         assert site.run("backup", "verify", "--from", site.url)[0] == 0
 
 
+def test_a_command_on_a_machine_without_the_store_says_so(site):
+    with site.source() as source:
+        cluster_id = site.now(source)["cluster_id"]
+        site.store.rename(site.folder / "mounted elsewhere")
+        for words in (["verify"], ["list"], ["delete", "--cluster", cluster_id]):
+            code, text = site.run("backup", *words, "-b", source.address)
+            assert code == 3
+            assert f"the store {site.url} does not exist on this machine" in text
+            assert "reads the store itself" in text
+        site.store.mkdir()
+        code, text = site.run("backup", "verify", "-b", source.address)
+        assert code == 3
+        assert f"there is no backup in {site.url} on this machine" in text
+
+
 def test_a_store_with_two_clusters_needs_a_choice(site):
     site.store.mkdir()
     with site.target() as target:
