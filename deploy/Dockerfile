@@ -8,12 +8,15 @@ FROM python:3.11-slim
 COPY --from=build /opt/ringlog /opt/ringlog
 # The base image has no bytecode, and our user cannot write any, so each health check would compile its imports.
 RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=1)"
-RUN useradd --uid 10001 --no-create-home ringlog && install -d -o ringlog -g ringlog /var/lib/ringlog
+# Group 0 may write too, because OpenShift runs an image as an arbitrary uid in that group.
+RUN useradd --uid 10001 --no-create-home ringlog && install -d -o ringlog -g 0 -m 0770 /var/lib/ringlog
 USER 10001
 # The listeners are on loopback, and Kafka's is off until RINGLOG_KAFKA_LISTEN is set.
-# compose.yaml shows how to open them to other containers, and how to run the console.
+# The broker prints the command that opens it to the host.
+# compose.yaml shows how to open the listeners to other containers, and how to run the console.
 ENV PATH=/opt/ringlog/bin:$PATH \
     RINGLOG_DATA_DIR=/var/lib/ringlog \
+    RINGLOG_IN_CONTAINER=true \
     RINGLOG_LOG_FORMAT=json \
     RINGLOG_METRICS_LISTEN=127.0.0.1:9555
 VOLUME /var/lib/ringlog

@@ -224,6 +224,11 @@ class BrokerConfig:
         "are not authenticated. Also allow sending credentials to a remote ZooKeeper "
         "without TLS.",
     )
+    in_container: bool = setting(
+        False,  # noqa: FBT003  the default of a boolean field
+        "Warn at the start if the broker listens only on loopback, which a container's published "
+        "port does not reach. The image sets this. It opens no listener.",
+    )
     ready_file: str = setting(
         "",
         "File to which the broker writes its `HOST:PORT` when it is ready for requests.",

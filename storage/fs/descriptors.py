@@ -51,8 +51,6 @@ OPEN_FLAGS: Final = os.O_RDWR | os.O_NOFOLLOW | os.O_CLOEXEC
 _HINTS: Final = {
     errno.EIO: "the disk is failing: check dmesg, replace the disk, then restart the broker",
     errno.EROFS: "the file system is read-only: check dmesg, remount it, then restart the broker",
-    errno.EACCES: "make the user that runs the broker the owner of the data directory",
-    errno.EPERM: "make the user that runs the broker the owner of the data directory",
     errno.EMFILE: "raise the broker's open file limit (ulimit -n)",
     errno.ENFILE: "raise fs.file-max on this machine",
     errno.EFBIG: "raise the broker's file size limit (ulimit -f)",
@@ -74,10 +72,19 @@ def errno_text(error: OSError) -> str:
     return f"{os.strerror(error.errno or 0)} ({code})"
 
 
+def _hint(error: OSError) -> str:
+    if error.errno in (errno.EACCES, errno.EPERM):
+        # In a container, the user has no name on the host, and only its number helps.
+        return (
+            f"this process runs as uid {os.geteuid()}; make the user that runs the broker the "
+            "owner of the data directory and its contents"
+        )
+    return _HINTS.get(error.errno or 0, RESTART_HINT)
+
+
 def fatal_error(action: str, path: str, error: OSError) -> LogDirFailed:
     """Return a LogDirFailed for `error`. `action` is a verb for the message, such as "writing"."""
-    hint = _HINTS.get(error.errno or 0, RESTART_HINT)
-    return LogDirFailed(f"{action} {path} failed: {errno_text(error)}", hint=hint)
+    return LogDirFailed(f"{action} {path} failed: {errno_text(error)}", hint=_hint(error))
 
 
 def translate_error(action: str, path: str, error: OSError) -> StorageError:
@@ -114,8 +121,8 @@ def access_errors(action: str, path: str) -> Iterator[None]:
     except OSError as error:
         if error.errno not in _REFUSED:
             raise translate_error(action, path, error) from error
-        hint = _HINTS.get(error.errno, RESTART_HINT)
-        raise AccessRefused(f"{action} {path} failed: {errno_text(error)}", hint=hint) from error
+        cause = f"{action} {path} failed: {errno_text(error)}"
+        raise AccessRefused(cause, hint=_hint(error)) from error
 
 
 class Handle:

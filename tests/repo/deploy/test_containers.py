@@ -13,9 +13,11 @@ import httpx
 import pytest
 import yaml
 
+from ringlog.broker.config.broker import ConfigError
 from ringlog.broker.config.sources import build_config
 from ringlog.client import Admin
 from ringlog.tools.cli import broker, console
+from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import make_certificate
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import environment, ringlog
@@ -23,6 +25,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.repo.deploy.containers import (
     DEPLOY,
     DOCKERFILE,
+    IMAGE_ENVIRONMENT,
     MANIFESTS,
     LocalHost,
     compose_containers,
@@ -56,6 +59,10 @@ def test_image_compiles_the_standard_library_while_it_may_write():
     assert "compileall.compile_dir" in last_stage.partition("\nUSER ")[0]
 
 
+def test_image_lets_group_0_write_to_the_data_directory():
+    assert "-g 0 -m 0770 /var/lib/ringlog" in DOCKERFILE.partition("\nVOLUME ")[0]
+
+
 def test_services_and_budget_select_their_pods():
     for kind, name in (("StatefulSet", "ringlog"), ("Deployment", "ringlog-console")):
         workload, service = MANIFESTS[kind, name]["spec"], MANIFESTS["Service", name]["spec"]
@@ -87,6 +94,37 @@ def test_image_runs_a_standalone_broker(tmp_path):
         assert not is_healthy(host, container)
         start_all(host, [container])
         output_of("topic", "create", "orders", "-b", host.address("image", 5555))
+
+
+@pytest.mark.cluster
+def test_image_prints_the_manuals_command_for_a_published_port(tmp_path):
+    container = image_container()
+    with LocalHost(tmp_path, [container]) as host:
+        [process] = start_all(host, [container])
+        process.terminate()
+        log = process.communicate()[1].decode()
+        port = host.address("image", 5555).rpartition(":")[2]
+    [command] = re.findall(r'docker run [^"]*', log.replace(port, "5555"))
+    published, arguments = command.split(" ringlog ")
+    page = (ROOT / "docs/operations/kubernetes.md").read_text()
+    assert published.removeprefix("docker run") in page
+    assert f"ringlog {arguments}\n" in page
+
+    given = broker.command.make_context("broker", arguments.split()[1:]).params
+    flags = {name: value for name, value in given.items() if value}
+    assert build_config(environment=IMAGE_ENVIRONMENT, flags=flags).listen == "0.0.0.0:5555"
+    with pytest.raises(ConfigError, match="no authentication"):
+        build_config(environment=IMAGE_ENVIRONMENT, flags=flags | {"insecure": None})
+
+
+def test_only_the_images_broker_explains_its_port_and_keys_replace_insecure(tmp_path, caplog):
+    output_of("keys", "init", tmp_path)
+    keys = {"broker_key": str(tmp_path / "broker.key")}
+    with InProcessBroker(tmp_path, **keys):
+        assert "docker run" not in caplog.text
+    with InProcessBroker(tmp_path, in_container=True, **keys):
+        assert "docker run" in caplog.text
+    assert "--insecure" not in caplog.text
 
 
 @pytest.mark.cluster

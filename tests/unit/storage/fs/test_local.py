@@ -469,6 +469,20 @@ def test_pread_once_leaves_the_page_cache_unchanged(
     assert dropped == [(1, 4)]
 
 
+@pytest.mark.parametrize("code", [errno.EACCES, errno.EPERM])
+def test_a_refusal_names_the_uid_of_the_process(
+    root: RealDirectory, monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", fail_with(code))  # root may open everything
+        with pytest.raises(StorageError) as locking:
+            root.lock()
+        with pytest.raises(StorageError) as opening:
+            root.open("a", create=True)
+    for refusal in (locking, opening):
+        assert f"runs as uid {os.geteuid()};" in refusal.value.hint
+
+
 def test_restore_writes_nothing_if_a_directory_occupies_the_path(
     root: RealDirectory, tmp_path: Path
 ) -> None:
