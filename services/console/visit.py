@@ -21,6 +21,7 @@ from ringlog.services.console import overview, payloads
 from ringlog.services.console.clients import Clients
 from ringlog.services.console.rights import Rights
 from ringlog.storage.shell import shell_command
+from ringlog.storage.suggestions import for_named_cluster
 
 T = TypeVar("T")
 
@@ -196,6 +197,7 @@ TEMPLATES = jinja2.Environment(
 TEMPLATES.globals.update(shell_command=shell_command, url=url, version=__version__)
 TEMPLATES.filters.update(
     broker_state=overview.broker_state,
+    for_named_cluster=for_named_cluster,
     compact=overview.compact,
     number=lambda number: "?" if number is None or number < 0 else f"{number:,}",
     plural=overview.plural,

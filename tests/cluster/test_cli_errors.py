@@ -111,7 +111,7 @@ def test_malformed_address_is_a_usage_error(address: str) -> None:
 )
 def test_unknown_topic_is_not_auto_created(broker: CliBroker, typed: tuple[str, ...]) -> None:
     line = assert_rejected(broker.run(*typed, stdin=b"x\n"), 3, "missing")
-    assert "ringlog topic create missing" in line
+    assert f"ringlog topic create -b {broker.address} missing" in line
     assert broker.output_of("topic", "list") == b""
 
 

@@ -63,7 +63,8 @@ def test_impossible_factor_is_rejected(cluster, capsys, topic, factor, says):
 def test_topics_survive_the_first_broker_after_the_factor_is_raised(cluster, capsys):
     with SteadyLoad(cluster.addresses, "orders", PARTITIONS) as load:
         assert alter(cluster, "orders", 3) == Exit.DONE
-        assert "topic alter __groups --replication-factor 3" in capsys.readouterr().err
+        hint = f"topic alter -b {cluster.bootstrap_servers} __groups --replication-factor 3"
+        assert hint in capsys.readouterr().err
         assert alter(cluster, "orders", 3) == Exit.DONE
         assert alter(cluster, "orders", 2) == Exit.REFUSED
         assert alter(cluster, "__groups", 3) == Exit.DONE

@@ -21,6 +21,7 @@ from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.rights_hints import needing
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of
 from ringlog.storage.shell import shell_command
+from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.confirmation import confirm, must_confirm, yes_option
 from ringlog.tools.cli.dry_runs import DryRun, print_dry_run
 from ringlog.tools.cli.options import (
@@ -346,7 +347,7 @@ def _screen(*, as_json: bool) -> Iterator[Callable[[GroupInfo], None]]:
 
 def _live_table(found: GroupInfo) -> Text:
     """Build the `--watch` table, with a timestamp because it goes stale if no broker responds."""
-    notes = [f"as of {time_text(wall_ms())}", *_problems(found)]
+    notes = [f"as of {time_text(wall_ms())}", *map(for_named_cluster, _problems(found))]
     lines = [escape_text(_title(found)), *layout.table_lines(*_progress(found)), ""]
     return Text("\n".join([*lines, *map(escape_text, notes)]))
 

@@ -41,7 +41,7 @@ FIRST_EPOCH = 1
 
 _KEY_HINTS = AUTHENTICATION_HINTS | {
     UNTRUSTED_BROKER: "add that site's broker key with ringlog keys trust FILE --add KEY",
-    KEY_REFUSED: "add the user at that site with ringlog user add NAME --public-key KEY",
+    KEY_REFUSED: "add the user at that site with ringlog user add NAME --public-key KEY -b SITE",
 }
 
 

@@ -56,7 +56,7 @@ def test_a_topic_that_becomes_compacted_keeps_its_records_without_keys(broker, c
             producer.send("prices", value, key=key)
     code, text = ringlog("topic", "compact", "prices", "--wait")
     assert code != 0
-    assert "ringlog topic alter prices --config cleanup.policy=compact" in text
+    assert f"ringlog topic alter -b {broker.address} prices --config cleanup.policy=compact" in text
     settings = "--config", "cleanup.policy=Delete, compact", "--config", "delete.retention.ms=0"
     assert ringlog("topic", "alter", "prices", *settings)[0] == 0
     code, text = ringlog("topic", "compact", "prices", "--wait")

@@ -55,7 +55,7 @@ def test_a_running_group_forgets_the_topic_that_it_has_dropped(broker, capsys, m
     with Admin(broker.address) as admin, worker(broker.address, "invoices") as consumer:
         text = run("describe", "mail")
         assert "no member reads refunds" in text
-        assert "ringlog group delete mail --topic refunds" in text
+        assert f"ringlog group delete -b {broker.address} mail --topic refunds" in text
         assert json.loads(run("describe", "mail", "--json"))["unread_topics"] == ["refunds"]
         run("delete", "mail", "--topic", "refunds")
         assert "refunds" not in run("describe", "mail") + run("list")

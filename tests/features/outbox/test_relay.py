@@ -55,7 +55,7 @@ def test_held_topic_is_reported_and_continues_after_the_remedy(small_shop, local
         until(lambda: metric(address, 'health{state="stuck"}'))
         assert metric(address, "oldest_row_age_seconds") >= 600
         assert get(address, "/healthz")[0] == 200
-        assert "ringlog topic create missing" in relay.log
+        assert f"ringlog topic create -b {local.address} missing" in relay.log
         local.create_topic("missing")
         discard = re.search(r"ringlog (outbox discard 3)", relay.log)[1].split()
         assert ringlog(*discard, "--database-url", small_shop.url).returncode == 0

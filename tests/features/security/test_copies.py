@@ -161,8 +161,8 @@ def test_an_import_warns_that_a_copy_of_dead_letters_loses_its_protection(source
         with source.admin() as admin:
             admin.delete_topic(name)
     assert readers(target, source.users, [name]) > before
-    hint = re.search(r"to protect it, run ringlog (topic alter \S+ --config \S+)", text)[1]
-    assert site.run(*hint.split(), "-b", target.address)[0] == 0
+    hint = re.search(r"to protect it, run ringlog (topic alter -b .*? --config \S+)", text)[1]
+    assert site.run(*hint.split())[0] == 0
     assert readers(target, source.users, [name]) == before
 
 

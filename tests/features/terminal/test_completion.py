@@ -42,3 +42,26 @@ def test_bash_completes_an_option_without_reading_the_context():
     """
     shell = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
     assert subprocess.check_output(["bash", "-c", script], env=shell) == b"--dry-run\n"
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("topic list --credentials ", "file,"),
+        ("cluster plan list --credentials ke", "file,ke"),
+        ("broker --config ", "file,"),
+        ("broker --data-dir ", "file,"),
+        ("export orders ", "file,"),
+        ("topic list --context p", "plain,prod"),
+        ("--context p", "plain,prod"),
+        ("--context prod topic li", "plain,list"),
+        ("context remove s", "plain,staging"),
+    ],
+)
+def test_files_and_contexts_are_completed(line, expected, piped, monkeypatch):
+    for name in ("prod", "staging"):
+        piped("context", "add", name, "-b", "127.0.0.1:1")
+    monkeypatch.setenv("_RINGLOG_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", f"ringlog {line}")
+    monkeypatch.setenv("COMP_CWORD", str(line.count(" ") + 1))
+    assert piped().out.split() == [expected]

@@ -285,3 +285,18 @@ def test_what_arrives_during_the_question_is_not_affected(line, prod, broker, mo
 def test_no_command_asks_without_a_context(prod, shop, broker, tmp_path):
     line = ("topic", "delete", "orders", "-b", broker.address)
     assert in_terminal(*line, XDG_CONFIG_HOME=str(tmp_path)).text == "deleted orders\n"
+
+
+def test_a_context_may_precede_the_command(prod, piped, shop):
+    before = ("--context", "prod")
+    assert piped(*before, "topic", "list") == prod("topic list")
+    assert piped(*before, "cluster", "plan", "list") == prod("cluster plan list")
+    assert piped(*before, "topic", "delete", "--", "orders", typed="n\n").code == 1
+    assert "orders" in shop.list_topics()
+    for line, error in {
+        "topic list -b 127.0.0.1:1": "give --context or -b",
+        "topic lst": "No such command",
+        "context list": "No such option",
+    }.items():
+        code, _, err = piped(*before, *line.split())
+        assert (code, error in err) == (2, True), err

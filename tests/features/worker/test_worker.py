@@ -465,7 +465,8 @@ def test_new_settings_apply_beside_old_workers_and_outlast_their_restarts(shop):
         os.kill(child, signal.SIGTERM)
         assert logged(old, "max_attempts=.*")[0] == "max_attempts=9 and max_processing_ms=7000"
         with shop.worker("charge", "--mode=shared") as refused:
-            logged(refused, f"ringlog group alter {shop.name} --config group_mode=shared")
+            alter = f"ringlog group alter -b {shop.address} {shop.name}"
+            logged(refused, f"{alter} --config group_mode=shared")
             assert refused.wait(WAIT_TIMEOUT_S) == 3
 
 

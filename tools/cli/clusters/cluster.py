@@ -14,6 +14,7 @@ from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable, RinglogEr
 from ringlog.client.protocol.health import STUCK
 from ringlog.client.runtime.units import DURATION
 from ringlog.services.console.overview import balancer_of
+from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.clusters import cluster_balance, replicas
 from ringlog.tools.cli.clusters import plan as plan_commands
 from ringlog.tools.cli.clusters.recover import recover
@@ -169,7 +170,7 @@ def _print_status(found: ClusterStatus) -> None:
             f"broker {found.broker_id} has no connection to "
             f"these brokers: {', '.join(disconnected)}"
         )
-    print_table(("", ""), facts)
+    print_table(("", ""), [(name, for_named_cluster(str(fact))) for name, fact in facts])
     _print_brokers(found)
     if found.troubles:
         rows = [

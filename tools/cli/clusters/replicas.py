@@ -13,6 +13,7 @@ from ringlog.client import Admin
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.topic_info import NOT_THERE, PartitionInfo, TopicInfo
 from ringlog.storage.shell import shell_command
+from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.clusters.comparison import ComparedRange, Comparison, Digest
 from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.exits import Exit
@@ -129,7 +130,7 @@ def _as_json(topic: str, row: PartitionInfo, found: Comparison) -> dict[str, obj
         "partition": row.partition,
         "first_offset": found.first_offset,
         "end_offset": found.end_offset,
-        "not_compared": {str(broker): why for broker, why in found.missing.items()},
+        "not_compared": {str(one): for_named_cluster(why) for one, why in found.missing.items()},
         "differences": [
             {**msgspec.to_builtins(one), "odd": one.outliers} for one in found.differences
         ],

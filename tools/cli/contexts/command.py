@@ -6,6 +6,7 @@ import click
 
 from ringlog.client.runtime.config import bootstrap_addresses
 from ringlog.client.runtime.credentials import Credentials
+from ringlog.tools.cli.completion import context_names
 from ringlog.tools.cli.contexts import file
 from ringlog.tools.cli.options import json_option
 from ringlog.tools.cli.output import print_json, print_table, say
@@ -78,7 +79,7 @@ def list_contexts(*, as_json: bool) -> None:
 
 
 @command.command()
-@click.argument("name")
+@click.argument("name", shell_complete=context_names)
 def remove(name: str) -> None:
     """Remove a context. Its key file and its cluster stay as they are."""
     file.remove(name)

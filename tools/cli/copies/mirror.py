@@ -28,6 +28,7 @@ from ringlog.services.mirror.status import (
 )
 from ringlog.services.mirror.topics import check_pattern
 from ringlog.storage.shell import quote
+from ringlog.storage.suggestions import name_cluster, named_cluster
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -362,6 +363,8 @@ def _connect(
     keys: Mapping[str, str | None],
     arbiter: ArbiterSecurity | None = None,
 ) -> SiteClient:
+    # A hint may come from either site, so the user must fill in its address.
+    name_cluster(named_cluster()._replace(servers="HOST:PORT"))
     own = keys[f"{site}_credentials"]
     config = ClientConfig(
         bootstrap_addresses(servers, {}, f"--{site}"),

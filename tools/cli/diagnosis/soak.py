@@ -9,6 +9,7 @@ import click
 import msgspec
 
 from ringlog.client.runtime.units import DURATION, SIZE
+from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, json_option
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say
@@ -255,7 +256,7 @@ def _print(report: Report) -> None:
     if report.history:
         rows.append(("history", report.history))
     if report.trouble:
-        rows.append(("did not catch up", report.trouble))
+        rows.append(("did not catch up", for_named_cluster(report.trouble)))
     print_table(("records", ""), rows)
     if result is not None:
         _print_anomalies(result)

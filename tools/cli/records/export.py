@@ -79,7 +79,7 @@ class _Options(NamedTuple):
 
 @click.command(name="export")
 @click.argument("topic")
-@click.argument("place")
+@click.argument("place", type=click.Path(readable=False))
 @click.option(
     "--format",
     "form",

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Sequence
 
+from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.diagnosis.doctor_checks import Check, Level
 from ringlog.tools.cli.output import counted
 from ringlog.tools.cli.terminal import layout
@@ -25,7 +26,7 @@ def print_checks(checks: Sequence[Check], footer: str, *, show_all: bool) -> Non
     for (level, what, text), addresses in places.items():
         where = ", ".join(filter(None, addresses))
         layout.print_heading(f"{level}: {what} at {where}" if where else f"{level}: {what}")
-        layout.print_text(text, indent="  ")
+        layout.print_text(for_named_cluster(text), indent="  ")
     if show_all:
         passed = [(one.where, one.what, one.text) for one in checks if one.level is Level.OK]
         layout.print_table(("address", "passed", "details"), passed)

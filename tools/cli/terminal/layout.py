@@ -5,10 +5,12 @@ colours. Lines are broken only at spaces, so a name or an id is never split.
 """
 
 import os
+import re
 import shutil
 import sys
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
-from itertools import zip_longest
+from itertools import groupby, zip_longest
 from typing import NamedTuple
 
 import click
@@ -22,6 +24,9 @@ _LEAST_CLIPPED = 6
 """A clipped column keeps at least this width."""
 _NAMES_AT_ENDS = 2
 """The first and the last cell can leave their row. Other cells must remain to keep it a table."""
+_BREAK = re.compile(r" (?!(?:-b|--context|--credentials|--target) )")
+"""A space at which a line may end. Before these options, the line would end with a complete command
+that reaches another cluster."""
 _HAS_PRINTED = "ringlog.has_printed"
 
 
@@ -95,7 +100,7 @@ def wrap(text: str, room: int) -> list[str]:
     """Break a text at spaces. A word that is wider than `room` gets a line of its own."""
     if cell_len(text) <= room:
         return [text]
-    first, *words = text.split(" ")
+    first, *words = _BREAK.split(text)
     lines = [first]
     for word in words:
         if cell_len(lines[-1]) + 1 + cell_len(word) <= room:
@@ -123,14 +128,40 @@ def summary(text: str, room: int, most_lines: int) -> str:
 def _lay_out(
     columns: Sequence[str], rows: Iterable[Sequence[object]], clipped: Sequence[str]
 ) -> _Table:
-    """Arrange a table in the first of these ways that fits.
+    """Arrange a table. A row that cannot fit becomes a list of `name: value` lines."""
+    cells = [tuple(escape_text(str(cell)) for cell in row) for row in rows]
+    too_wide: set[tuple[str, ...]] = set()
+    widths = _widths(columns, cells, clipped)
+    if widths is None and any(columns):
+        by_size = sorted(cells, key=lambda row: sum(_longest_word([text]) for text in row))
+        # Find the first of these rows with which the table no longer fits.
+        count = bisect_left(
+            range(len(cells)), 1, key=lambda last: _widths(columns, by_size[: last + 1], ()) is None
+        )
+        too_wide = set(by_size[count:])
+        widths = _widths(columns, by_size[:count], ()) if count else None
+    if widths is None:
+        return _Table([], _stacked(columns, cells))
+    is_clipped = [name in clipped for name in columns]
+    body: list[str] = []
+    for is_list, part in groupby(cells, too_wide.__contains__):
+        body += [""] if body else []
+        if is_list:
+            body += _stacked(columns, list(part))
+        else:
+            body += [line for row in part for line in _row_lines(row, widths, is_clipped)]
+    return _Table(_row_lines(columns, widths, is_clipped) if any(columns) else [], body)
+
+
+def _widths(
+    columns: Sequence[str], cells: Sequence[Sequence[str]], clipped: Sequence[str]
+) -> list[int] | None:
+    """Return the columns' widths for the first of these ways that fits, or None if none does.
 
     1. Side by side. The widest columns are wrapped or clipped as far as necessary.
     2. The same, but a long name in the first column gets a line of its own, as in `df`.
     3. The same, and a long name in the last column gets a line of its own too.
-    4. Each row as a list of `name: value` lines.
     """
-    cells = [[escape_text(str(cell)) for cell in row] for row in rows]
     by_column = list(zip(columns, *cells, strict=True))
     widths = [max(map(cell_len, texts)) for texts in by_column]
     is_clipped = [name in clipped for name in columns]
@@ -148,19 +179,18 @@ def _lay_out(
             least[-1] = max(cell_len(columns[-1]), room - sum(least[:-1]))
         left = room - sum(least[1:])
         if left < first:
-            return _Table([], _stacked(columns, cells))
+            return None
         least[0] = max(size for size in map(cell_len, by_column[0]) if size <= left)
         widths[0] = least[0]
     widths = [min(full, room) for full in widths]
     while sum(widths) > room:
         can_shrink = (place for place, size in enumerate(widths) if size > least[place])
         widths[max(can_shrink, key=widths.__getitem__)] -= 1
-    head = _row_lines(columns, widths, is_clipped) if any(columns) else []
-    return _Table(head, [line for row in cells for line in _row_lines(row, widths, is_clipped)])
+    return widths
 
 
 def _longest_word(texts: Iterable[str]) -> int:
-    return max(cell_len(word) for text in texts for word in text.split(" "))
+    return max(cell_len(word) for text in texts for word in _BREAK.split(text))
 
 
 def _row_lines(row: Sequence[str], widths: Sequence[int], is_clipped: Sequence[bool]) -> list[str]:

@@ -8,7 +8,7 @@ from ringlog.client.protocol.owned_topics import Owner
 from ringlog.client.topic_info import TopicInfo
 from ringlog.services.console.overview import size_text
 from ringlog.tools.cli import counts
-from ringlog.tools.cli.output import say
+from ringlog.tools.cli.output import print_text, say
 from ringlog.tools.cli.terminal import layout
 
 _UNKNOWN = "?"
@@ -17,7 +17,7 @@ _UNKNOWN = "?"
 def print_topics(names: Sequence[str], servers: str | None) -> None:
     """Print each topic with its partitions, replicas, records and size."""
     if not names:
-        layout.print_text("no topics; ringlog topic create NAME creates one")
+        print_text("no topics; ringlog topic create NAME creates one")
         return
     with counts.impatient_admin(servers) as admin:
         topics = counts.ask_each(admin.describe_topic, names)
@@ -75,7 +75,7 @@ def _pending(admin: Admin, group_id: str, owners: dict[str, Owner]) -> int:
 
 
 def _state(group: GroupListing, described: GroupInfo | None) -> str:
-    if described is not None and described.health == "stuck":
+    if described is not None and described.health != "ok":
         return described.health
     return "idle" if group.is_idle else group.state
 

@@ -267,7 +267,7 @@ def test_plan_is_shown_but_not_applied(
     assert sum(row[:1] == ["orders"] for row in rows) == 20
     assert "25 moves of 120 replicas" in printed.out
     assert "and 5 more partitions" in printed.err
-    assert "nothing has moved yet; to start, run: ringlog cluster apply ab12" in printed.err
+    assert "nothing has moved yet; to start, run: ringlog cluster apply -b a:1 ab12" in printed.err
 
 
 def test_json_plan_contains_every_move(capsys: pytest.CaptureFixture[str]) -> None:
