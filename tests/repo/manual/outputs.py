@@ -6,7 +6,7 @@ IDS = (
     r"127\.0\.0\.1:\d+",
     r"\b[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}\b",
     r"\b[0-9a-f]{8,}\b",  # keys, and the ids of plans and members
-    r"\d+(?= /tmp/demo/)|(?<=\[)\d+(?=\] [A-Z])",  # process ids
+    r"(?:(?<=:\d{4} )|(?<=:\d{5} ))\d+(?=$|\n)|(?<=\[)\d+(?=\] [A-Z])",  # process ids
 )
 TIMES = (
     r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(?:[.,]\d+)?",

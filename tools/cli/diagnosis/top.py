@@ -4,6 +4,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
+from functools import partial
 
 import click
 from rich import box
@@ -24,14 +25,17 @@ from ringlog.services.console.overview import (
     compact,
     size_text,
 )
+from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.exits import one_line
 from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option
 from ringlog.tools.cli.output import escape_text, time_text, without_warnings
+from ringlog.tools.cli.terminal import layout
 
 _COLOURS = {"ok": "green", "warn": "yellow", "bad": "red"}
 _BARS = "▁▂▃▄▅▆▇█"
 _FIXED_LINES = 14
 """The lines of the screen that are not rows of a table or findings."""
+_HEAD_LINES = 2
 
 
 @click.command(name="top")
@@ -58,41 +62,45 @@ def command(interval: float, bootstrap_servers: str | None, *, once: bool) -> No
         if once or not console.is_terminal:
             time.sleep(interval)
             monitor.refresh()
-            console.print(Group(*_screen(monitor.latest(), console.width, sys.maxsize)))
+            console.print(Group(*_screen(monitor.latest(), console, sys.maxsize)))
             return
         with Live(console=console, screen=True, auto_refresh=False) as live:
             while True:
                 try:
-                    parts = list(_screen(monitor.latest(), console.width, console.height))
+                    parts = list(_screen(monitor.latest(), console, console.height))
                 except RinglogError as error:
                     parts = [
                         Text("The cluster is not responding", "bold red"),
-                        Text(one_line(error)),
+                        Text(for_named_cluster(one_line(error))),
                     ]
                 live.update(Group(*parts), refresh=True)
                 time.sleep(interval)
                 monitor.refresh()
 
 
-def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableType]:
+def _screen(overview: Overview, console: Console, height: int) -> Iterator[RenderableType]:
     """Yield the parts of the screen, with as many rows as fit."""
     health, brokers = overview.health, overview.brokers
+    table = partial(_table, console=console)
     rows = max(1, (height - _FIXED_LINES - len(brokers)) // 3)
     yield Text.assemble(
         (health.text, f"bold {_COLOURS[health.level]}"), (f"  {time_text(overview.time_ms)}", "dim")
     )
     for finding in overview.findings[:rows]:
-        text = escape_text(f"  {finding.label}: {finding.text}")
+        text = escape_text(
+            f"  {finding.label}: {for_named_cluster(finding.text, finding.group_id)}"
+        )
         yield Text(text, _COLOURS[finding.level], no_wrap=True, overflow="ellipsis")
     yield Text()
+    history = overview.history[-max(1, console.width - 28) :]
     for field, unit in (("produced", "records/s"), ("consumed", "records/s"), ("lag", "records")):
-        values = [getattr(point, field) for point in overview.history[-max(1, width - 28) :]]
+        values = [getattr(point, field) for point in history]
         top = max(values) or 1
         bars = "".join(_BARS[round(value / top * (len(_BARS) - 1))] for value in values)
         yield Text.assemble(f"{field:9}{compact(values[-1]):>6} {unit:11}", (bars, "cyan"))
     shares = {number: f"{one.percent:.0f}%" for number, one in ring_shares(brokers).items()}
     if brokers:  # a user may lack the right to see them
-        yield _table(
+        yield table(
             ("broker", "state", "ring share", "replicas", "leading"),
             [
                 (
@@ -104,10 +112,10 @@ def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableT
                 )
                 for b in brokers
             ],
-            len(brokers),
+            sys.maxsize,
         )
     topics = sorted(overview.topics.values(), key=lambda row: -row.rate)
-    yield _table(
+    yield table(
         ("topic", "partitions", "records", "size", "records/s"),
         [
             (
@@ -122,7 +130,7 @@ def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableT
         rows,
     )
     groups = sorted(overview.groups.values(), key=lambda row: -row.info.lag)
-    yield _table(
+    yield table(
         ("group", "state", "members", "lag", "records/s"),
         [
             (g.info.group_id, g.state, len(g.info.members), g.info.lag, compact(g.rate))
@@ -132,13 +140,29 @@ def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableT
     )
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[object]], limit: int) -> Group:
+def _table(
+    columns: Sequence[str], rows: Sequence[Sequence[object]], limit: int, console: Console
+) -> Group:
+    """Return a table whose rows take at most `limit` lines, or else the first row."""
+    cells = [[f"{one:,}" if isinstance(one, int) else str(one) for one in row] for row in rows]
+
+    def head(count: int) -> list[str]:
+        more = f" ({count} of {len(rows)})" if len(rows) > count else ""
+        return [columns[0] + more, *columns[1:]]
+
     table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
-    more = f" ({limit} of {len(rows)})" if len(rows) > limit else ""
-    table.add_column(columns[0] + more, min_width=24, no_wrap=True)
+    table.add_column(head(limit)[0], min_width=24, no_wrap=True)
     for column in columns[1:]:
         table.add_column(column, justify="right", min_width=10, no_wrap=True)
-    for row in rows[:limit]:
-        cells = (f"{cell:,}" if isinstance(cell, int) else escape_text(str(cell)) for cell in row)
-        table.add_row(*map(Text, cells))
-    return Group(Text(), table)
+    for row in cells[:limit]:
+        table.add_row(*(Text(escape_text(cell)) for cell in row))
+    needed = console.measure(table, options=console.options.update_width(sys.maxsize)).maximum
+    if needed <= console.width:
+        return Group(Text(), table)
+    # rich would cut off the right edge, and with it the last digits.
+    count = min(limit, len(rows))
+    lines = layout.table_lines(head(count), cells[:count])
+    while count > 1 and len(lines) > limit + _HEAD_LINES:
+        count -= 1
+        lines = layout.table_lines(head(count), cells[:count])
+    return Group(Text(), *map(Text, lines))
