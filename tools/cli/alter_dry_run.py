@@ -10,10 +10,21 @@ from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.client.protocol.mirror import SITE_TOPIC
 from ringlog.client.topic_info import TopicInfo
 from ringlog.registry.history import is_tiered
+from ringlog.tools.cli.counts import records_in
 from ringlog.tools.cli.dry_runs import DryRun, check_not_internal
 from ringlog.tools.cli.output import counted
-from ringlog.tools.cli.records.retention_change import estimate, lowered_limits
+from ringlog.tools.cli.records.retention_change import (
+    first_unexpired,
+    latest_cuts,
+    lowered_limits,
+    surplus_bytes,
+)
 from ringlog.tools.cli.terminal.settings import with_unit
+
+_COMPACTION_DELAYS = (
+    *("min.compaction.lag.ms", "max.compaction.lag.ms"),
+    *("min.cleanable.dirty.ratio", "delete.retention.ms"),
+)
 
 
 class Alteration:
@@ -66,28 +77,43 @@ class Alteration:
             yield _factor_change(before, self._factor)
         if self._starts("compact"):
             yield "compaction would delete all but the newest record of each key"
-        cuts = self._cuts()
-        if cuts is not None:
-            count = sum(cuts[row.partition] - row.log_start for row in before.partitions)
-            total = sum(row.high_watermark - row.log_start for row in before.partitions)
-            yield f"would delete up to about {count} of {counted(total, 'record')}"
-            yield from self._dry_run.consequences(before, cuts)
-        elif not self._starts("compact"):
+        elif self._compacts_sooner():
+            yield "compaction would delete replaced records or tombstones sooner"
+        if self._limits() or self._ends_tiering():
+            yield from self._losses()
+        elif not (self._starts("compact") or self._compacts_sooner()):
             yield "no record would be deleted"
 
-    def _cuts(self) -> dict[int, int] | None:
-        """Estimate the first offset that each partition keeps, or return None if all stay."""
-        limits = self._limits()
-        if not (limits or self._ends_tiering()):
-            return None
-        shares = estimate(self._before, limits, self._dry_run.servers)
-        cuts = {}
-        for row in self._before.partitions:
-            count = row.high_watermark - row.log_start
-            cuts[row.partition] = row.log_start + round(shares.get(row.partition, 0) * count)
-            if self._ends_tiering():
+    def _losses(self) -> Iterator[str]:
+        """Give upper bounds, and say why the real loss can be smaller."""
+        before, limits = self._before, self._limits()
+        by_age = first_unexpired(before, limits, self._dry_run.servers)
+        cuts = latest_cuts(before, limits, by_age)
+        for row in before.partitions:
+            if self._starts("compact") or self._compacts_sooner():  # any record may be replaced
+                cuts[row.partition] = row.high_watermark + row.held_back
+            elif self._ends_tiering():
                 cuts[row.partition] = max(cuts[row.partition], row.local_start or 0)
-        return cuts
+        count = sum(cuts[row.partition] - row.log_start for row in before.partitions)
+        yield f"would delete up to about {count} of {counted(records_in(before) or 0, 'record')}"
+        if surplus := sum(surplus_bytes(row, limits) for row in before.partitions):
+            yield (
+                f"retention.bytes deletes at most the oldest {surplus:,} bytes; it is unknown how "
+                "many records those are, so all records of a partition over the limit are counted"
+            )
+        if any(by_age[row.partition] > row.log_start for row in before.partitions):
+            age = with_unit("retention.ms", limits["retention.ms"])
+            yield (
+                "records are counted by their timestamps, but a segment also stays until its last "
+                f"append is {age} old, so backfilled records are deleted later"
+            )
+        yield from self._dry_run.consequences(before, cuts, is_bound=True)
+
+    def _compacts_sooner(self) -> bool:
+        old, new = self._before.config, self._after.config
+        return "compact" in new["cleanup.policy"] and any(
+            float(new[name]) < float(old[name]) for name in _COMPACTION_DELAYS if name in old
+        )
 
     def _limits(self) -> dict[str, int]:
         # A topic that was only compacted has had no limits so far, whatever its settings said.

@@ -67,7 +67,7 @@ def test_topic_alter(dry_run, shop):
         "would change retention.bytes of orders from -1 (unlimited) to 0",
         "would delete up to about 10 of 10 records",
     ]
-    assert "  mail would lose 6 unprocessed records" in lines
+    assert "  mail would lose up to 6 unprocessed records" in lines
     assert dry_run("topic alter orders --default retention.ms") == [
         "would change retention.ms of orders from 1d to 7d",
         "no record would be deleted",
@@ -76,7 +76,12 @@ def test_topic_alter(dry_run, shop):
         "compaction would delete"
         in dry_run("topic alter orders --config cleanup.policy=compact")[1]
     )
+    both = "--config cleanup.policy=compact,delete --config retention.ms=1h"
+    assert "would delete up to about 10 of 10 records" in dry_run(f"topic alter orders {both}")
     shop.alter_topic("orders", {"cleanup.policy": "compact", "retention.bytes": 0})
+    assert dry_run("topic alter orders --config delete.retention.ms=1")[1:] == [
+        "compaction would delete replaced records or tombstones sooner"
+    ]
     assert "up to about 10 of 10" in dry_run("topic alter orders --config cleanup.policy=delete")[1]
     assert "at least 1 replica" in dry_run("topic alter --all --replication-factor 1")[0]
 
