@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from ringlog.client.frameworks.sqlalchemy import Sessions, is_session
+from ringlog.client.frameworks.sqlalchemy import PQTRANS_INTRANS, Sessions, is_session
 from ringlog.client.runtime.handler_context import has_transactions
 
 log = logging.getLogger("ringlog.client")
@@ -16,8 +16,6 @@ _KEPT = (
     "a failed call was not rolled back, because its transaction may have other uncommitted writes; "
     "use `with app.app_context():` in the handler, and commit there (logged once)"
 )
-_PQTRANS_INTRANS = 2
-"""libpq's status of a connection inside a transaction that has not failed."""
 
 
 class FlaskContext:
@@ -57,7 +55,7 @@ class FlaskContext:
         g = sys.modules["flask"].g
         session = getattr(self._app.extensions.get("sqlalchemy"), "session", None)
         known = [session() if callable(session) else session, *map(g.get, g)]
-        has_kept = self._sessions.roll_back(filter(is_session, known))
+        has_kept = self._sessions.roll_back(list(filter(is_session, known)))
         for name, connection in _connections_in_g():
             # A driver does not say which task has begun a transaction.
             is_earlier = self._is_task or any(one is connection for one in self._earlier)
@@ -85,7 +83,7 @@ def _is_in_transaction(connection: object) -> bool:
     try:
         status = getattr(getattr(connection, "info", None), "transaction_status", None)
         if status is not None:  # psycopg
-            return bool(status == _PQTRANS_INTRANS)
+            return bool(status == PQTRANS_INTRANS)
         # MySQL's drivers only say whether they are open.
         state = getattr(connection, "in_transaction", getattr(connection, "open", True))
         return bool(state() if callable(state) else state)

@@ -190,6 +190,83 @@ def flask_raw_cursor_then_a_failed_add():
 
 
 @program
+def flask_row_lock_then_an_early_return():
+    def handle(record):
+        db.session.execute(sa.select(Item).with_for_update()).all()
+        if record.offset not in (3, 4):
+            commit_each(db.session)(record)
+
+    run(handle)
+
+
+@program
+def flask_commented_read_after_each_commit():
+    statement = sa.text("-- the total\nSELECT count(*) FROM item")
+    run(commit_each(db.session, then=lambda: db.session.execute(statement)))
+
+
+@program
+def flask_copy_after_a_read():
+    def handle(record):
+        with db.session.connection().connection.cursor().copy("COPY item FROM STDIN") as rows:
+            rows.write_row([record.offset])
+        fail_once(record)
+        db.session.commit()
+        read()
+
+    run(handle)
+
+
+@program
+def flask_function_fails_between_uncommitted_calls():
+    def handle(record):
+        db.session.execute(sa.select(sa.func.store(record.offset)))
+        fail_once(record)
+
+    run(handle)
+    db.session.commit()
+
+
+@program
+def flask_driver_commits_the_earlier_calls():
+    def handle(record):
+        connection = db.session.connection().connection
+        if record.offset in (2, 5):
+            connection.commit()
+        connection.cursor().execute(INSERT, [record.offset])
+        fail_once(record)
+
+    run(handle)
+    db.session.commit()
+
+
+@program
+def flask_drivers_transaction_block():
+    def handle(record):
+        connection = db.session.connection().connection
+        with connection.transaction():  # inside a transaction, this would not commit
+            connection.execute(INSERT, [record.offset])
+            fail_once(record)
+
+    run(handle)
+
+
+@program
+def flask_driver_streams_across_calls():
+    def numbers():
+        cursor = db.session.connection().connection.cursor()
+        yield from cursor.stream("SELECT generate_series(0, 9)")
+
+    def handle(record):
+        fail_once(record)
+        with engine.begin() as connection:
+            connection.exec_driver_sql(INSERT, tuple(next(stream)))
+
+    with closing(numbers()) as stream:
+        run(handle)
+
+
+@program
 def flask_scoped_session_commit_each():
     run(commit_each(scoped))
 

@@ -1,6 +1,7 @@
 """Handlers inside their caller's Flask context."""
 
 import asyncio
+import gc
 import sqlite3
 import threading
 from contextlib import closing
@@ -183,6 +184,57 @@ def test_a_transaction_that_has_only_read_is_rolled_back(broker, shop):
 
     assert run(broker, handle, 3) == [1]
     assert shop.stored() == [0, 2]
+
+
+def test_a_read_is_no_write_where_the_application_begins_transactions(broker, shop):
+    engine = shop.database.engine
+    engine.dispose()
+    sqlalchemy.event.listen(engine, "connect", lambda one, _: setattr(one, "isolation_level", None))
+    sqlalchemy.event.listen(engine, "begin", lambda one: one.exec_driver_sql("BEGIN"))
+
+    def handle(record):
+        if record.offset != 1:
+            write(shop, "flush", record.offset)
+            assert record.offset != 2
+            shop.database.session.commit()
+        shop.database.session.query(shop.Order).count()
+
+    assert run(broker, handle, 4) == [2]
+    assert shop.stored() == [0, 3]
+
+
+@pytest.mark.parametrize(("has_block", "stored"), [(False, []), (True, [0, 1, 2])])
+def test_the_rollback_of_a_second_session_is_reported_once(broker, shop, caplog, has_block, stored):
+    new_session = sessionmaker(shop.database.engine)
+
+    def handle(record):
+        if has_block:
+            with new_session() as session, session.begin():
+                session.add(shop.Order(id=record.offset))
+        else:
+            notes.add(shop.Order(id=record.offset))
+        write(shop, "add", 100)
+        raise RejectRecord("unknown customer")
+
+    with new_session() as notes:
+        assert run(broker, handle, 3) == [0, 1, 2]
+        notes.commit()
+    assert shop.stored() == stored
+    assert caplog.text.count("rolled back in a session that is not Flask's") == (not has_block)
+
+
+def test_a_forgotten_session_returns_its_connection(broker, shop):
+    sessions = []
+
+    def handle(record):
+        if record.offset == 0:
+            sessions.append(sessionmaker(shop.database.engine)())
+            sessions[0].query(shop.Order).count()
+
+    assert run(broker, handle, 2) == []
+    sessions.clear()
+    gc.collect()
+    assert shop.database.engine.pool.checkedout() == 0
 
 
 def test_writes_that_a_failed_flush_has_lost_are_reported(broker, shop, caplog):

@@ -68,6 +68,75 @@ def test_earlier_writes_on_a_raw_cursor_are_kept(broker, shop):
     assert shop.stored() == [0, 1, 3]
 
 
+def insert_on_a_raw_cursor(shop, n):
+    shop.session.connection().connection.cursor().execute("INSERT INTO item VALUES (%s)", [n])
+
+
+def test_a_rejected_records_writes_on_a_raw_cursor_are_not_committed(broker, shop):
+    def handle(record):
+        insert_on_a_raw_cursor(shop, record.offset)
+        if record.offset == 2:
+            raise RejectRecord("the card was declined")
+        shop.session.commit()
+        shop.session.query(shop.Item).count()
+
+    assert run(broker, handle, records=4) == [2]
+    assert shop.stored() == [0, 1, 3]
+
+
+def start_stream(shop):
+    numbers = sa.text(" UNION ALL ".join(f"SELECT {n}" for n in range(100)))
+    return shop.session.scalars(numbers, execution_options={"yield_per": 1})
+
+
+def test_a_result_keeps_streaming_across_calls(broker, shop):
+    streams = []
+    seen = []
+
+    def handle(record):
+        if record.offset == 0:
+            streams.append(start_stream(shop))
+        seen.append(next(streams[0]))
+        if record.offset == 2:
+            raise RejectRecord("the card was declined")
+
+    assert run(broker, handle, records=5) == [2]
+    assert [*seen, *streams[0]] == list(range(100))
+
+
+@pytest.mark.filterwarnings("ignore:Previous unbuffered result")
+def test_a_rejected_records_writes_are_undone_after_an_abandoned_stream(broker, shop):
+    streams = []
+
+    def handle(record):
+        shop.session.add(shop.Item(n=record.offset))
+        shop.session.flush()
+        if record.offset == 1:
+            raise RejectRecord("the card was declined")
+        shop.session.commit()
+        if record.offset == 0:
+            streams.append(start_stream(shop))
+
+    assert run(broker, handle, records=3) == [1]
+    assert shop.stored() == [0, 2]
+
+
+@pytest.mark.filterwarnings("ignore:Previous unbuffered result")
+def test_writes_that_a_stream_has_hidden_are_left_uncommitted(broker, shop, caplog):
+    streams = []
+
+    def handle(record):
+        if record.offset == 0:
+            streams.append(start_stream(shop))
+            return
+        insert_on_a_raw_cursor(shop, record.offset)
+        raise RejectRecord("the card was declined")
+
+    assert run(broker, handle, records=3) == [1, 2]
+    assert shop.stored() == []
+    assert caplog.text.count("was not rolled back") == 1
+
+
 def test_a_failed_call_leaves_no_lock(broker, shop):
     def handle(record):
         if record.offset == 1:
