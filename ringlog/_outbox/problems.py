@@ -10,6 +10,7 @@ _MAX_REMEMBERED = 1_000
 
 log = contain_errors(logging.getLogger("ringlog.outbox"))
 _next_ms: dict[str, int] = {}
+_logged: set[str] = set()
 
 
 def report(cause: str, hint: str) -> None:
@@ -21,3 +22,10 @@ def report(cause: str, hint: str) -> None:
         _next_ms.clear()
     _next_ms[cause] = now_ms + REMINDER_MS  # first, since a log handler may call `send` itself
     log.error("%s (%s)", cause, hint)
+
+
+def log_once(level: int, cause: str, hint: str) -> None:
+    """Log something that may be intended, once in the life of the process."""
+    if cause not in _logged and len(_logged) < _MAX_REMEMBERED:
+        _logged.add(cause)  # first, as in `report`
+        log.log(level, "%s (%s; logged once)", cause, hint)

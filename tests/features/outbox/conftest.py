@@ -42,6 +42,11 @@ def reported(caplog, monkeypatch):
     ]
 
 
+@pytest.fixture(autouse=True)
+def nothing_logged_yet(monkeypatch):
+    monkeypatch.setattr(problems, "_logged", set())
+
+
 @pytest.fixture
 def local():
     with LocalBroker() as broker:
