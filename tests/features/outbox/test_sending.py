@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
-from opentelemetry import baggage, context, trace
+from opentelemetry import baggage, context, propagate, trace
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import defer, registry
 
@@ -18,7 +18,7 @@ from ringlog._outbox.rows import MAX_ROW_BYTES
 from ringlog.client import InvalidArgument, RecordTooLarge, SerializationFailed
 from ringlog.client.tracing import process_span
 from ringlog.sqlalchemy import AsyncOutbox, Outbox
-from tests.features.outbox.shop import Account, Base, outbox, relay_process
+from tests.features.outbox.shop import Account, Base, Process, outbox, relay_process
 from tests.fixtures.waiting import until
 
 pytestmark = pytest.mark.cluster
@@ -221,3 +221,42 @@ def test_row_has_the_context_of_the_current_span(small_shop, local):
     ]
     with process_span(records[0]) as handling:
         assert handling.get_span_context().trace_id == 7
+
+
+IN_AND_OUT_OF_A_SPAN = """
+import sys
+from opentelemetry import trace
+from tests.features.outbox.shop import Shop
+
+shop = Shop(sys.argv[1])
+shop.send("orders", 1)
+print("outside a span", flush=True)
+with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 9, is_remote=False))):
+    shop.send("orders", 2, 3)
+"""
+
+
+@pytest.mark.parametrize("variable", ["OTEL_PROPAGATORS", "OTEL_PYTHON_TRACER_PROVIDER"])
+def test_missing_plugin_of_opentelemetry_fails_no_send(small_shop, tmp_path, variable):
+    arguments = ["-c", IN_AND_OUT_OF_A_SPAN, small_shop.url]
+    with Process(tmp_path / "log", arguments, **{variable: "missing"}) as program:
+        assert program.exit_code() == 0, program.log
+    assert program.log.startswith("outside a span")
+    assert program.log.count("get no trace context") == 1
+    assert small_shop.waiting() == ["orders"] * 3
+
+
+@pytest.mark.parametrize("inject", [lambda _: 1 / 0, lambda carrier: carrier.update(sampled=1)])
+def test_faulty_propagator_fails_no_send(small_shop, inject):
+    class Faulty:
+        def inject(self, carrier, *_, **__):
+            inject(carrier)
+
+    before = propagate.get_global_textmap()
+    propagate.set_global_textmap(Faulty())
+    try:
+        with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(7, 9, is_remote=False))):
+            small_shop.send("orders", 1)
+    finally:
+        propagate.set_global_textmap(before)
+    assert small_shop.sql("SELECT headers FROM ringlog_outbox") == [None]
