@@ -6,6 +6,7 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any, TypeVar
 
 from django import db
+from django.apps import apps
 from django.conf import settings
 
 from ringlog._defaults import as_default, is_default
@@ -26,6 +27,16 @@ def outbox_alias(given: str | None = None) -> str:
     if given and not is_default(given):
         return given
     return str(getattr(settings, SETTING, None) or db.DEFAULT_DB_ALIAS)
+
+
+def routed_elsewhere() -> list[str]:
+    """Return the other databases to which routers send writes, unless the setting is given."""
+    aliases = set()
+    if db.router.routers and not getattr(settings, SETTING, None):
+        for model in apps.get_models():
+            with suppress(Exception):  # a router may work only during a request
+                aliases.add(str(db.router.db_for_write(model)))
+    return sorted(aliases - {db.DEFAULT_DB_ALIAS})
 
 
 def is_in_atomic_block(connection: Any) -> bool:  # noqa: ANN401 Django has no types

@@ -269,6 +269,62 @@ def test_second_database_and_manual_transactions(manage, tmp_path):
         assert program.exit_code() == 0, program.log
 
 
+ROUTED = """
+from django.core import checks
+from django.core.management import call_command
+from django.db import transaction
+from django.test import SimpleTestCase, override_settings
+from ringlog.django import outbox
+from ringlog.django.models import OutboxRow
+
+case = SimpleTestCase()
+call_command("migrate", verbosity=0)
+
+class Router:
+    def __init__(self, alias):
+        self.alias = alias
+
+    def db_for_read(self, model, **hints):
+        return "orders"
+
+    def db_for_write(self, model, **hints):
+        if model.__name__ == "Permission":
+            raise LookupError("no request is running")
+        return self.alias if model.__name__ == "Group" else None
+
+def send_in_both_transactions(**options):
+    with transaction.atomic(), transaction.atomic("orders"):
+        outbox.send("orders", 1, **options)
+
+with override_settings(DATABASE_ROUTERS=[Router("default")]):
+    assert checks.run_checks() == []
+with override_settings(DATABASE_ROUTERS=[Router("orders")]):
+    with case.assertNoLogs("ringlog.outbox"):
+        send_in_both_transactions(using="default")
+        with override_settings(RINGLOG_OUTBOX_DATABASE="default"):
+            assert checks.run_checks() == []
+            send_in_both_transactions()
+    assert [one.id for one in checks.run_checks()] == ["ringlog.I002"]
+    call_command("check", "--fail-level=WARNING")
+    with case.assertLogs("ringlog.outbox", "ERROR") as logs:
+        send_in_both_transactions()
+        send_in_both_transactions()
+    (error,) = logs.output
+    assert "RINGLOG_OUTBOX_DATABASE" in error
+assert OutboxRow.objects.using("default").count() == 4
+"""
+
+
+@pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+def test_routers_that_write_elsewhere_are_reported_once(manage, tmp_path):
+    second = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{tmp_path}/orders.db"}
+    with (tmp_path / "settings.py").open("a") as settings:
+        settings.write(f"DATABASES['orders'] = {second}\n")
+    (tmp_path / "routed.py").write_text(ROUTED)
+    with manage("shell", "-c", "import routed") as program:
+        assert program.exit_code() == 0, program.log
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
 def test_relay_command_leaves_a_silent_connection(manage, shop, local, postgres, tmp_path):
