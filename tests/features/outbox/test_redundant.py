@@ -1,5 +1,6 @@
 """Two relays with `--redundant`."""
 
+import signal
 import time
 from functools import partial
 
@@ -59,3 +60,29 @@ def test_refused_row_causes_no_takeover_but_a_kill_does(small_shop, local, tmp_p
             until(lambda: small_shop.waiting() == ["missing"], lambda: second.log)
             assert metric(address, "standby") == 0
     assert values(local) == ["1", "2"]
+
+
+@pytest.mark.cluster
+def test_takeover_logs_no_error(small_shop, local, tmp_path):
+    def start(name):
+        path = tmp_path / name
+        program = ("-c", IMPATIENT)
+        return relay_process(path, small_shop, local.address, "--redundant", program=program)
+
+    def deliver(number):
+        small_shop.send("orders", number)
+        until(lambda: not small_shop.waiting())
+
+    small_shop.sql("PRAGMA journal_mode=WAL")  # so that a stopped reader blocks no writer
+    with start("first") as first:
+        deliver(1)
+        with start("second") as second:
+            second.wait_for_log("standing by")
+            first.send_signal(signal.SIGSTOP)
+            deliver(2)
+            second.kill()
+        first.send_signal(signal.SIGCONT)
+        deliver(3)
+        assert "another relay has taken over" in first.log
+    assert " ERROR " not in first.log + second.log
+    assert values(local) == ["1", "2", "3"]
