@@ -185,7 +185,7 @@ class Relay:
         outage = f"waiting for the {where}"
         if outage != self.outage or monotonic_ms() >= self._next_reminder_ms:
             self._next_reminder_ms = monotonic_ms() + REMINDER_MS
-            log.warning("%s: %s", outage, error)
+            log.warning("%s: %s", outage, _for_operator(error))
         self.outage = outage
         _sleep(OUTAGE_RETRY_MS)
 
@@ -339,7 +339,8 @@ class Relay:
             self._table.delete([row.id for row in again], [row.uuid for row in again])
             raise DatabaseFailed(
                 f"it still returns row {again[0].id}, which was sent and deleted (connect the "
-                "relay to the primary, and let no trigger or row security policy keep the rows)"
+                "relay to the primary, and let no trigger or row security policy keep the rows. "
+                "The row was deleted again; to resend a row, insert it without its id)"
             )
 
     def _deleted_among(self, rows: list[Row]) -> list[Row]:
@@ -464,6 +465,14 @@ class Relay:
         # The first retry is at once, because it sends the topic's earlier rows.
         retry_ms = monotonic_ms() + (0 if is_new else REFUSAL_RETRY_MS)
         self.holds[row.topic] = Hold(row.id, report, retry_ms)
+
+
+def _for_operator(error: Exception) -> str:
+    """Leave out a timeout's hint, such as "call flush again", which is for a client's caller."""
+    is_aborted = isinstance(error, errors.TransactionAborted)
+    origin = (error.__cause__ or error) if is_aborted else error
+    is_timeout = isinstance(origin, errors.DeadlineExceeded | errors.TransactionAborted)
+    return error.cause if is_timeout and isinstance(error, RinglogError) else str(error)
 
 
 def _is_refusal(error: RinglogError) -> bool:

@@ -81,6 +81,8 @@ def test_relay_waits_for_the_cluster_and_stops_meanwhile(small_shop, local, tmp_
         assert get(address, "/healthz")[0] == 200
         relay.send_signal(signal.SIGTERM)
         assert relay.exit_code() == 0
+    assert "flush again" not in relay.log  # an operator cannot follow a client's hint
+    assert "poll again" not in relay.log
     local.restart()
     small_shop.drain(local.address, None)
     assert values(local) == ["1"]

@@ -1,5 +1,7 @@
 """The relay with other schemas, rows that come back, and a database that stops answering."""
 
+import subprocess
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -7,6 +9,7 @@ from contextlib import closing
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from ringlog._outbox import database as deadlines
 from ringlog._outbox.database import DatabaseFailed
@@ -96,6 +99,41 @@ def test_tables_in_a_named_schema(shop, local):
 
 
 @on_postgresql
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize("event", ["connect", "checkout", "engine_connect"])
+def test_listeners_setting_takes_effect(shop, local, driver, event):
+    def choose_schema(connection, *_):
+        if event == "engine_connect":
+            connection.exec_driver_sql("SET search_path = north")
+        else:
+            connection.cursor().execute("SET search_path = north")
+
+    add_tenant(shop, "north")
+    is_async = driver == "asyncpg"
+    engine = create_async_engine(shop.async_url).sync_engine if is_async else shop.engine
+    engine.dispose()
+    sa.event.listen(engine, event, choose_schema)
+    with closing(EngineDatabase(engine)) as database:
+        assert database.execute("SHOW search_path").rows[0][0] == "north"
+        Relay(database, "north", bootstrap_servers=local.address).run(until_end=True)
+    assert values(local) == ['"north"']
+
+
+@pytest.mark.peers
+@on_postgresql
+def test_asyncpg_with_an_early_sqlalchemy_2(shop, local, tmp_path):
+    install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--no-deps"]
+    subprocess.run([*install, "--target", tmp_path / "old", "sqlalchemy==2.0.7"], check=True)
+    start = f"import sys; sys.path.insert(0, {str(tmp_path / 'old')!r});"
+    program = ("-c", f"{start} from ringlog.tools.cli import main; main()")
+    options = ("--until-end", "--database-url", shop.async_url)
+    shop.send("orders", 1)
+    with relay_process(tmp_path / "log", shop, local.address, *options, program=program) as relay:
+        assert relay.exit_code() == 0, relay.log
+    assert values(local) == ["1"]
+
+
+@on_postgresql
 def test_table_with_a_rule(shop, local):
     shop.sql("CREATE TABLE sent (id bigint)")
     shop.sql("CREATE RULE keep AS ON DELETE TO ringlog_outbox DO INSERT INTO sent VALUES (old.id)")
@@ -116,6 +154,19 @@ def test_deleted_row_that_is_still_read_is_not_sent_again(small_shop, local, tmp
     small_shop.sql("DROP TRIGGER keep")
     small_shop.drain(local.address, None)
     assert values(local) == ["1", "2"]
+
+
+def test_warning_says_how_to_resend_a_row(small_shop, local, tmp_path):
+    small_shop.send("orders", 1)
+    small_shop.sql("CREATE TABLE backup AS SELECT * FROM ringlog_outbox")
+    with relay_process(tmp_path / "log", small_shop, local.address) as relay:
+        until(lambda: not small_shop.waiting())
+        small_shop.sql("INSERT INTO ringlog_outbox SELECT * FROM backup")
+        relay.wait_for_log("to resend a row, insert it without its id")
+        columns = "uuid, topic, record_key, record_value, headers, created_ms"
+        small_shop.sql(f"INSERT INTO ringlog_outbox ({columns}) SELECT {columns} FROM backup")
+        until(lambda: not small_shop.waiting())
+    assert values(local) == ["1", "1"]
 
 
 def test_row_that_the_cluster_has_lost_too_is_sent_again(small_shop, local):
