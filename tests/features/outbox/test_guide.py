@@ -32,6 +32,7 @@ def python(tmp_path, local):
         "PYTHONPATH": str(tmp_path),
         "DJANGO_SETTINGS_MODULE": "settings",
         "DATABASE_URL": f"sqlite:///{tmp_path}/shop.db",
+        "ASYNC_DATABASE_URL": f"sqlite+aiosqlite:///{tmp_path}/shop.db",
         "RINGLOG_BOOTSTRAP_SERVERS": local.address,
     }
 
@@ -54,14 +55,14 @@ def test_django(python, local):
     assert [(one.key, one.value) for one in local.records("users")] == [(b"1", b'{"name":"anna"}')]
 
 
-def test_sqlalchemy(python, local):
+@pytest.mark.parametrize("handler", ["billing", "async_billing"])
+def test_sqlalchemy(python, local, handler):
     local.create_topic("invoices")
     relay = ["-m", *printed(r"\$ (ringlog outbox .*)")]
-    python(
-        "-c", "import billing, shop; shop.Base.metadata.create_all(shop.engine); shop.place(1, 7)"
-    )
+    create = "shop.Base.metadata.create_all(shop.engine)"
+    python("-c", f"import {handler}, shop; {create}; shop.place(1, 7)")
     python(*relay)
-    python("-m", *printed(r"billing.py; (.*)"), "--until-end")
+    python("-m", *printed(rf"# {handler}.py; (.*)"), "--until-end")
     python(*relay)
     assert [record.value for record in local.records("invoices")] == [b'{"total":12}']
 
