@@ -14,6 +14,7 @@ topics go on.
 A redundant relay waits for its turn before step 1, and again whenever it has been fenced.
 """
 
+import re
 import time
 from collections.abc import Iterable
 from contextlib import ExitStack
@@ -468,11 +469,10 @@ class Relay:
 
 
 def _for_operator(error: Exception) -> str:
-    """Leave out a timeout's hint, such as "call flush again", which is for a client's caller."""
-    is_aborted = isinstance(error, errors.TransactionAborted)
-    origin = (error.__cause__ or error) if is_aborted else error
-    is_timeout = isinstance(origin, errors.DeadlineExceeded | errors.TransactionAborted)
-    return error.cause if is_timeout and isinstance(error, RinglogError) else str(error)
+    """Leave out a hint to repeat a client's call, or to change a setting that the relay lacks."""
+    if isinstance(error, RinglogError) and re.search(r"(poll|flush) again|_ms\b", error.hint):
+        return error.cause
+    return str(error)
 
 
 def _is_refusal(error: RinglogError) -> bool:

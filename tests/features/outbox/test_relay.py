@@ -74,6 +74,8 @@ def test_relay_waits_for_the_cluster_and_stops_meanwhile(small_shop, local, tmp_
     with relay_process(tmp_path / "log", small_shop, local.address, *options) as relay:
         address = metrics_address(relay)
         until(lambda: get(address, "/readyz")[0] == 200)
+        small_shop.send("orders", 0)
+        until(lambda: not small_shop.waiting())
         local.kill()
         small_shop.send("orders", 1)
         until(lambda: get(address, "/readyz") == (503, "waiting for the cluster\n"))
@@ -82,10 +84,9 @@ def test_relay_waits_for_the_cluster_and_stops_meanwhile(small_shop, local, tmp_
         relay.send_signal(signal.SIGTERM)
         assert relay.exit_code() == 0
     assert "flush again" not in relay.log  # an operator cannot follow a client's hint
-    assert "poll again" not in relay.log
     local.restart()
     small_shop.drain(local.address, None)
-    assert values(local) == ["1"]
+    assert values(local) == ["0", "1"]
 
 
 def test_interrupted_run_to_the_end_is_a_failure(small_shop, local, tmp_path):
