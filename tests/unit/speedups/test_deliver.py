@@ -38,6 +38,15 @@ class Core:
     has_events = False
 
 
+class SlottedCore:
+    """Like `GroupCore`, whose flag the compiled code reads without a lookup."""
+
+    __slots__ = ("has_events",)
+
+    def __init__(self):
+        self.has_events = False
+
+
 def in_python(records, core, time_ns):
     return time_slice(records, core, time_ns, time.perf_counter_ns)
 
@@ -78,10 +87,11 @@ def test_the_list_may_change_during_parsing():
     steps=st.lists(st.sampled_from([*["next"] * 4, "add", "add bad", "event", "fork"])),
     time_ns=st.sampled_from([HOUR_NS, HOUR_NS, 0, -1]),
     has_core=st.booleans(),
+    core_class=st.sampled_from([Core, SlottedCore]),
 )
-def test_slices_end_alike_and_leave_the_same_records(steps, time_ns, has_core):
+def test_slices_end_alike_and_leave_the_same_records(steps, time_ns, has_core, core_class):
     def play(make):
-        queue, core, seen = deque("012"), Core(), []
+        queue, core, seen = deque("012"), core_class(), []
         records = map(int, starmap(queue.popleft, repeat(())))
         records = make(records, core if has_core else None, time_ns)
         for number, step in enumerate(steps):

@@ -50,7 +50,7 @@ def test_damage_in_the_last_record_is_reported_before_any_access():
         decode(decode_lazily, front + b"nam\xff" + back)
 
 
-def test_compressed_batch_is_decoded_at_once():
-    assert decode(decode_lazily, large_batch(compression="gzip")) == decode(
-        decode_as, large_batch()
-    )
+def test_a_compressed_batch_is_postponed_too():
+    lazy = decode(decode_lazily, large_batch(compression="gzip"))
+    assert isinstance(lazy, LazyRecords)
+    assert lazy[:] == decode(decode_as, large_batch())

@@ -1,0 +1,214 @@
+"""`run` has the same effects whether or not its bursts take pieces.
+
+Two groups with their own brokers go through one random script on a simulated clock. The members of
+the second never take pieces. The script names the records at which something happens. Partitions
+take turns at other points with pieces, so a script whose events affect the whole member uses one.
+"""
+
+import asyncio
+import logging
+import random
+from collections import Counter, defaultdict
+
+import pytest
+
+from ringlog.client import AsyncConsumer, RejectRecord, TopicPartition
+from ringlog.client.consumer import record_decoder
+from ringlog.storage.records.codec import encode_batch
+from tests.features.failures import lockstep
+from tests.features.failures.test_order_under_faults import Died, crash
+from tests.features.failures.world import virtual_loop
+from tests.fixtures.seeds import seeds
+from tests.fixtures.software import COMPILER, require
+from tests.unit.broker.groups.group_broker import GROUP, TOPIC, records_of
+
+RECORDS = 4_000
+KEYS = 7
+MAX_PROCESSING_S = 4
+IN_ONE_PARTITION = ["slow", "failure", "always fails", "reject", "pause", "seek"]
+IN_THE_MEMBER = ["late", "close", "revocation", "crash", "poison"]
+EVENTS = IN_ONE_PARTITION + IN_THE_MEMBER
+ODD_VALUES = [None, b"NaN", b"{", b'"\xff"']
+
+
+class Script:
+    """The stored batches, the members' settings, and the event at each chosen record."""
+
+    def __init__(self, seed):
+        rng = random.Random(seed)
+        # Consecutive seeds begin with different events. Partition 1 moves to a second member.
+        first = EVENTS[seed % len(EVENTS)]
+        self.partitions = [1] if first in IN_THE_MEMBER else rng.choice([[0], [0, 1]])
+        self.settings = {
+            "value_deserializer": rng.choice([None, "json", "json"]),
+            "retry_order": rng.choice(["continue", "key", "block"]),
+        }
+        kinds = EVENTS if len(self.partitions) == 1 else IN_ONE_PARTITION
+        self.events = {
+            (partition, offset): rng.choice(kinds)
+            for partition in self.partitions
+            for offset in rng.sample(range(2_200, RECORDS), rng.choice([0, 1, 3]))
+        }
+        self.events[self.partitions[0], rng.randrange(1_700, 2_200)] = first
+        self.batches = [(at, batch) for at in self.partitions for batch in self._batches(rng)]
+
+    def _batches(self, rng):
+        values = [b'{"offset": %d}' % offset for offset in range(RECORDS)]
+        if rng.random() < 0.3:
+            values[rng.randrange(RECORDS)] = rng.choice(ODD_VALUES)
+        sizes = rng.choice([[1_000], [10], [130, 700], [5, 400, 900]])
+        compression = rng.choice([None, None, "lz4", "zstd"])
+        start = 0
+        while start < RECORDS:
+            offsets = range(start, min(RECORDS, start + rng.choice(sizes)))
+            start = offsets.stop
+            yield {
+                "values": [values[offset] for offset in offsets],
+                "keys": [b"%d" % (offset % KEYS) for offset in offsets],
+                "compression": compression,
+            }
+
+
+class Group:
+    """Plays a script, and notes every call of the handler."""
+
+    def __init__(self, loop, script):
+        self.loop = loop
+        self.script = script
+        self.calls = defaultdict(list)
+        self._played = set()
+        self._members = []
+
+    async def play(self):
+        bench = self.loop.bench
+        for partition, batch in self.script.batches:
+            encoded = encode_batch(
+                batch["values"],
+                keys=batch["keys"],
+                compression=batch["compression"],
+                timestamps=bench.wall_ms,
+            )
+            bench.produce(encoded, topic=TOPIC, partition=partition)
+        self._add_member()
+        async with asyncio.timeout(600):
+            for member in self._members:  # a revocation adds another
+                await member
+
+    def _add_member(self):
+        self._members.append(self.loop.create_task(self._work(len(self._members))))
+
+    async def _work(self, number):
+        """Run until the end, with a new consumer after each close or crash."""
+        while True:
+            consumer = AsyncConsumer(
+                TOPIC,
+                bootstrap_servers="127.0.0.1:1",
+                group_id=GROUP,
+                session_timeout_ms=3_000,
+                max_processing_ms=MAX_PROCESSING_S * 1000,
+                max_attempts=3,
+                deserialization_errors="dead-letter",
+                **self.script.settings,
+            )
+            thread = lockstep.LockstepThread(self._run, (consumer, number))
+            thread.start()
+            try:
+                await thread.ended
+            except Died:
+                await asyncio.sleep(5)  # until its session has expired
+            await consumer.close()
+            if consumer.reached_end:
+                return
+
+    def _run(self, consumer, number):
+        blocking = lockstep.BlockingConsumer(consumer)
+        try:
+            blocking.run(lambda record: self._handle(consumer, number, record), until_end=True)
+        except Exception as error:
+            if "its process died" not in str(error):
+                raise
+            raise Died from None
+
+    def _handle(self, consumer, number, record):
+        place = record.partition, record.offset
+        self.calls[record.partition].append(
+            (record.offset, record.attempt, number, record.key, repr(record.value))
+        )
+        event = self.script.events.get(place)
+        if event in {"always fails", "poison"} or (event and place not in self._played):
+            self._played.add(place)
+            self._play(event, consumer, TopicPartition(TOPIC, record.partition), record.offset)
+
+    def _play(self, event, consumer, partition, offset):
+        match event:
+            case "failure" | "always fails":
+                raise ValueError(event)
+            case "reject":
+                raise RejectRecord(event)
+            case "crash" | "poison":
+                crash(consumer)
+                raise Died
+            case "seek":
+                consumer.seek(partition, offset - 300)
+            case "pause":
+                consumer.pause(partition)
+                self.loop.call_later(1, consumer.resume, partition)
+            case "close":
+                self.loop.create_task(consumer.close())
+                lockstep.sleep(0.001)
+            case "revocation":
+                self._add_member()
+                lockstep.sleep(2)
+            case _:
+                lockstep.sleep(MAX_PROCESSING_S + 1 if event == "late" else 0.2)
+
+    def dead_letters(self):
+        """Return what each dead letter says about its record's place, attempts and failure."""
+        letters = (
+            dict(one.headers)
+            for partition in range(2)
+            for one in records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", partition)
+        )
+        names = [f"ringlog.dlq.{name}" for name in ("partition", "offset", "attempts", "reason")]
+        return sorted([one[name] for name in names] for one in letters)
+
+
+def play(seed, *, takes_pieces):
+    """Return the group, and the places of the records that came in pieces."""
+    in_pieces = set()
+    take_piece = record_decoder.RecordDecoder.take_piece
+
+    def take_if_allowed(*arguments):
+        records = take_piece(*arguments) if takes_pieces else []
+        in_pieces.update((one.partition, one.offset) for one in records)
+        return records
+
+    with virtual_loop(2, seed) as loop, pytest.MonkeyPatch.context() as patch:
+        loop.delays_ms = (1,)
+        patch.setattr(record_decoder, "PIECE_BYTES", 2_000)
+        patch.setattr(record_decoder.RecordDecoder, "take_piece", take_if_allowed)
+        group = Group(loop, Script(seed))
+        loop.run_until_complete(group.play())
+    return group, in_pieces
+
+
+@pytest.fixture(autouse=True)
+def _quiet_log(caplog):
+    require(*COMPILER)
+    caplog.set_level(logging.CRITICAL, "ringlog")  # for speed
+
+
+@seeds(*range(len(EVENTS)))
+def test_the_same_records_are_delivered_acked_and_blamed(seed):
+    group, _ = play(seed, takes_pieces=True)
+    reference, _ = play(seed, takes_pieces=False)
+    assert group.calls == reference.calls
+    assert group.dead_letters() == reference.dead_letters()
+
+
+def test_every_event_happens_in_a_piece():
+    events = Counter()
+    for seed in range(len(EVENTS)):
+        group, in_pieces = play(seed, takes_pieces=True)
+        events.update(event for place, event in group.script.events.items() if place in in_pieces)
+    assert events.keys() == set(EVENTS)
