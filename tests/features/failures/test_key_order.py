@@ -42,6 +42,7 @@ class Loader:
             "retry_backoff_max_ms": 400,
             "pause_on_outage": rng.random() < 0.5,
             "max_pause_ms": 2_000,
+            "pause_on": rng.choice([None, [ConnectionError]]),
         }
 
     async def keep_running(self):
@@ -106,6 +107,10 @@ class Loader:
         self._check_order(numbers)
         is_new = not set(numbers) & set(world.stored)
         may_fail = is_new and world.now_s < FAULTS_S
+        if may_fail and len(records) > 1 and rng.random() < self.failure_rate / 2:
+            for record in records:  # with `pause_on`, they return without using an attempt
+                consumer.nack(record, reason=ConnectionError())
+            return
         if may_fail and len(records) > 1 and rng.random() < self.failure_rate:
             consumer.nack(records[-1], reason="the row is locked")
             numbers.pop()
@@ -154,6 +159,39 @@ def test_no_retry_overtakes_an_older_record_of_its_key(seed, form):
             loader = Loader(world, rng, form)
             loop.run_until_complete(finish(world, [loader.keep_running()]))
         assert (loader.too_early, world.dead) == ([], []), f"run {run}"
+
+
+@pytest.mark.parametrize("keys", [1, 2])
+def test_a_bad_record_in_an_inherited_range_does_not_stop_its_partition(keys):
+    """The good records before it return to first delivery, which waits for inherited retries."""
+    settings = {"bootstrap_servers": "127.0.0.1:1", "group_id": GROUP, "retry_order": "key"}
+    stored = []
+
+    def load(records):
+        if locked := [at for at, one in enumerate(records) if (one.offset, one.attempt) == (20, 1)]:
+            raise BadRecords(dict.fromkeys(locked, "the row is locked"))
+        stored.extend(one.offset for one in records)
+
+    async def play():
+        world._send(range(40))
+        async with AsyncConsumer(TOPIC, pause_on=[ConnectionError], **settings) as first:
+
+            async def return_all(records):
+                for record in records:
+                    first.nack(record, reason=ConnectionError())
+                await first.close()
+
+            await first.run_batches(return_all)
+        await asyncio.sleep(5)
+        async with AsyncConsumer(TOPIC, **settings) as second, asyncio.timeout(20):
+            await second.run_batches(load, until_end=True)
+
+    with virtual_loop(1) as loop:
+        world = World(loop, Scenario(40, lambda *_: None, keys=keys))
+        loop.run_until_complete(play())
+    assert sorted(stored, key=lambda offset: offset % keys) == sorted(
+        range(40), key=lambda offset: offset % keys
+    )
 
 
 def load_with_bad_records(seed, *, names_records):

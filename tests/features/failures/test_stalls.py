@@ -40,6 +40,7 @@ class SlowJobs:
         self.workers = 1 if "batches" in form else rng.choice([1, 1, 3])
         self.spares = 0 if "batches" in form else rng.choice([0, 0, 1])
         self.began_s = []
+        self.states = []
         self.returned = asyncio.Event()
         settings = {"group_mode": mode, "max_processing_ms": LIMIT_S * 1000}
         self.settings = worker_settings(settings) if "worker" in form else settings
@@ -59,10 +60,14 @@ class SlowJobs:
                 return runner.run_batches(handler, 1)
             return runner.run(handler, self.workers, spare_handlers=self.spares)
 
+        def handle_on_thread(given):
+            self.states.append(consumer.health().state)  # before the polling thread has a turn
+            lockstep.block_on(self.handle(given))
+
         if "async" in self.form:
             return asyncio.create_task(run(consumer, self.handle))
         blocking = lockstep.BlockingConsumer(consumer)
-        return on_thread(lambda: run(blocking, lambda given: lockstep.block_on(self.handle(given))))
+        return on_thread(lambda: run(blocking, handle_on_thread))
 
     async def play(self):
         world = self.world
@@ -79,6 +84,7 @@ class SlowJobs:
             world._send(range(100, 104))
             await asyncio.sleep(2)
             assert len(self.began_s) >= slow + 4 + 5 * has_backlog
+            assert "stuck" not in self.states
             await asyncio.sleep(3 * LIMIT_S)
         await running
 
