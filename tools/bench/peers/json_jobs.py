@@ -1,7 +1,7 @@
 """Compare ingest, a group and a replay with JSON values, written as the guides teach them.
 
 Each read is timed from its first record, and a group's read ends with its commit. Every run adds up
-a field of all values, and the sum is checked.
+a field of all values, and the sum is checked. In a group, every side calls a handler for that.
 """
 
 import json
@@ -42,6 +42,12 @@ class _Tally:
     def handle(self, record: Record[Any]) -> None:
         self.began_s = self.began_s or time.perf_counter()
         self.total += record.value["id"]
+        self.left -= 1
+
+    def handle_value(self, value: dict[str, Any]) -> None:
+        """The same work as `handle`, for a client whose messages have no parsed value."""
+        self.began_s = self.began_s or time.perf_counter()
+        self.total += value["id"]
         self.left -= 1
 
     def add(self, ids: list[int]) -> None:
@@ -93,9 +99,9 @@ class _RinglogJobs(_Jobs):
         tally = _Tally(self.events)
         with self._member() as consumer:
             while tally.left > 0 and (records := consumer.poll(TIMEOUT_S)):
-                tally.began_s = tally.began_s or time.perf_counter()
-                tally.add([record.value["id"] for record in records])
+                handle = tally.handle
                 for record in records:
+                    handle(record)
                     consumer.ack(record)
             consumer.commit()
             return tally.rate()
@@ -159,7 +165,12 @@ class _KafkaJobs(_Jobs):
                 consumer.assign([partition(self.topic, number, 0) for number in range(PARTITIONS)])
             while messages := consumer.consume(min(CONSUME_RECORDS, tally.left), TIMEOUT_S):
                 tally.began_s = tally.began_s or time.perf_counter()
-                tally.add([decode(message.value())["id"] for message in messages])
+                if in_group:
+                    handle = tally.handle_value
+                    for message in messages:
+                        handle(decode(message.value()))
+                else:
+                    tally.add([decode(message.value())["id"] for message in messages])
                 if not tally.left:
                     break
             if in_group:
