@@ -1,6 +1,9 @@
 """Tests of `ringlog bench report`, and through it of the scenarios that return grids."""
 
 import json
+import os
+import subprocess
+import sys
 from functools import partial
 from itertools import count
 
@@ -52,6 +55,20 @@ def test_failing_step_stops_no_other_and_keeps_its_section(report, tmp_path, mon
         (tmp_path / "out/delivery.json").write_text(json.dumps({**saved, "stolen_share": share}))
         assert report("", "--page", page) == Exit.DONE
         assert ("% steal time" in page.read_text()) == warns
+
+
+def test_a_page_says_if_its_figures_are_without_the_c_extension(report, tmp_path):
+    (page := tmp_path / "page").write_text(marked("delivery"))
+    words = ["bench", "report", "--tiny", "--only", "delivery", "--out", tmp_path / "out"]
+    environment = os.environ | {"RINGLOG_PURE_PYTHON": "1"}
+    subprocess.run([sys.executable, "-m", "ringlog", *words], env=environment, check=True)
+    assert report("", "--page", page) == Exit.DONE  # from the saved results
+    assert "without the C extension" in page.read_text()
+
+    saved = json.loads((tmp_path / "out/delivery.json").read_text())
+    (tmp_path / "out/delivery.json").write_text(json.dumps({**saved, "codec": "C extension"}))
+    assert report("", "--page", page) == Exit.DONE
+    assert "without the C extension" not in page.read_text()
 
 
 def test_a_report_without_kafka_fails(report, tmp_path, monkeypatch, capsys):

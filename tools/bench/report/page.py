@@ -39,6 +39,13 @@ def _steal_warnings(found: Result) -> list[str]:
     return [f"**The host was busy ({100 * share:.0f} % steal time), so these figures are rough.**"]
 
 
+def _codec_warnings(found: Result) -> list[str]:
+    """A page never gets figures of the pure-Python code without this paragraph."""
+    if not str(found.get("codec")).startswith("pure Python"):
+        return []
+    return ["**Measured without the C extension, so an ordinary installation is faster.**"]
+
+
 def _markdown(table: Table | str) -> str:
     if isinstance(table, str):
         return table
@@ -62,7 +69,7 @@ def sections(results: Mapping[str, Result]) -> dict[str, str]:
             "Measured on {cores} cores ({processor}) and {file_system}.".format_map(found),
         )
         tables = map(_markdown, tables_of(name, found))
-        warnings = _warnings(found) + _steal_warnings(found)
+        warnings = _warnings(found) + _steal_warnings(found) + _codec_warnings(found)
         method = "Measured by `{command}`, with Python {python}.".format_map(found)
         texts[name] = "\n\n".join([*tables, *warnings, method])
     return texts
@@ -85,6 +92,8 @@ def draw(results: Mapping[str, Result], path: Path) -> None:
         if step not in results:
             continue
         caveat = "\n(Kafka was not fully warm)" if _warnings(results[step]) else ""
+        if _codec_warnings(results[step]):
+            caveat += "\n(without the C extension)"
         for title, values in contest.charts(msgspec.convert(results[step], contest.PeersFigures)):
             if title.startswith(titles):
                 shown = {name: one for name, one in values.items() if _is_charted(name)}

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from ringlog import speedups
 from ringlog.tools.bench.machine import stolen_cpu_s
 from ringlog.tools.launch.broker_process import PROGRAM
 from ringlog.tools.launch.signals import child_preexec_fn
@@ -187,6 +188,7 @@ def run(
         else:
             stolen_s = stolen_cpu_s() - stolen_before_s
             result["stolen_share"] = stolen_s / (time.monotonic() - began_s)
+            result["codec"] = speedups.describe()  # the step has the same Python and environment
             (out / f"{name}.json").write_text(json.dumps({"command": " ".join(shown), **result}))
         tell(f"{name}: {failures.get(name, 'done')} ({time.monotonic() - began_s:.0f} s)")
     return failures
