@@ -213,12 +213,22 @@ def test_a_string_that_is_not_utf8_makes_one_bad_row(shell, tmp_path, kind, good
     content = avro_file(record(text=kind), rows).replace(b"Zo?", b"Zo\xeb")
     error = shell.produce(content, code=Exit.USAGE)
     assert "row 2 of the input has a string that is not UTF-8" in error
-    assert values(shell) == rows[:1]
+    assert "no row from 1 on was sent" in error
+    assert values(shell) == []
     shell.produce(content, "--skip=2")
     shell.produce(content, f"--bad-rows={tmp_path}/bad")
-    assert values(shell) == rows[:1] * 4
+    assert values(shell) == rows[:1] * 3
     aside = base64.b64decode(json.loads((tmp_path / "bad").read_text())["row_base64"])
     assert json.loads(aside.replace(b"Zo\xeb", b"Zo?")) == rows[1]
+
+
+def test_a_string_that_is_not_utf8_stops_the_command_after_the_earlier_blocks(shell):
+    rows = ["Zo?" if number == 90 else f"row {number:03}" for number in range(100)]
+    content = avro_file("string", rows, sync_interval=320).replace(b"Zo?", b"Zo\xeb")
+    error = shell.produce(content, code=Exit.USAGE)
+    assert "row 91 of the input" in error
+    assert "no row from 81 on was sent" in error
+    assert values(shell) == rows[:80]
 
 
 def test_a_map_key_that_is_not_utf8_stops_a_recursive_schema_at_its_row(shell):
