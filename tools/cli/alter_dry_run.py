@@ -7,23 +7,24 @@ from msgspec.structs import replace
 from ringlog.broker.config.topic import check_alteration, check_min_insync, normalize
 from ringlog.client.errors import InvalidReplicationFactor, InvalidRequest, UnknownTopic
 from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.client.protocol.mirror import SITE_TOPIC
+from ringlog.client.protocol.mirror import IMPORT_SOURCE, SITE_TOPIC
 from ringlog.client.topic_info import TopicInfo
 from ringlog.registry.history import is_tiered
 from ringlog.tools.cli.counts import records_in
-from ringlog.tools.cli.dry_runs import DryRun, check_not_internal
+from ringlog.tools.cli.dry_runs import BOUND_NOTE, DryRun, check_not_internal
 from ringlog.tools.cli.output import counted
 from ringlog.tools.cli.records.retention_change import (
     first_unexpired,
     latest_cuts,
     lowered_limits,
-    surplus_bytes,
+    size_note,
 )
 from ringlog.tools.cli.terminal.settings import with_unit
 
 _COMPACTION_DELAYS = (
     *("min.compaction.lag.ms", "max.compaction.lag.ms"),
     *("min.cleanable.dirty.ratio", "delete.retention.ms"),
+    *("segment.ms", "segment.bytes"),  # only closed segments are compacted
 )
 
 
@@ -77,11 +78,11 @@ class Alteration:
             yield _factor_change(before, self._factor)
         if self._starts("compact"):
             yield "compaction would delete all but the newest record of each key"
-        elif self._compacts_sooner():
+        elif self._compacts_more():
             yield "compaction would delete replaced records or tombstones sooner"
-        if self._limits() or self._ends_tiering():
+        if self._compacts_more() or self._limits() or self._ends_tiering():
             yield from self._losses()
-        elif not (self._starts("compact") or self._compacts_sooner()):
+        else:
             yield "no record would be deleted"
 
     def _losses(self) -> Iterator[str]:
@@ -90,30 +91,30 @@ class Alteration:
         by_age = first_unexpired(before, limits, self._dry_run.servers)
         cuts = latest_cuts(before, limits, by_age)
         for row in before.partitions:
-            if self._starts("compact") or self._compacts_sooner():  # any record may be replaced
+            if self._compacts_more():  # any record may be replaced
                 cuts[row.partition] = row.high_watermark + row.held_back
             elif self._ends_tiering():
                 cuts[row.partition] = max(cuts[row.partition], row.local_start or 0)
         count = sum(cuts[row.partition] - row.log_start for row in before.partitions)
         yield f"would delete up to about {count} of {counted(records_in(before) or 0, 'record')}"
-        if surplus := sum(surplus_bytes(row, limits) for row in before.partitions):
-            yield (
-                f"retention.bytes deletes at most the oldest {surplus:,} bytes; it is unknown how "
-                "many records those are, so all records of a partition over the limit are counted"
-            )
+        if note := size_note(before, limits):
+            yield note
         if any(by_age[row.partition] > row.log_start for row in before.partitions):
             age = with_unit("retention.ms", limits["retention.ms"])
             yield (
                 "records are counted by their timestamps, but a segment also stays until its last "
                 f"append is {age} old, so backfilled records are deleted later"
             )
-        yield from self._dry_run.consequences(before, cuts, is_bound=True)
+        yield from self._dry_run.consequences(before, cuts)
+        yield BOUND_NOTE
 
-    def _compacts_sooner(self) -> bool:
+    def _compacts_more(self) -> bool:
         old, new = self._before.config, self._after.config
-        return "compact" in new["cleanup.policy"] and any(
-            float(new[name]) < float(old[name]) for name in _COMPACTION_DELAYS if name in old
-        )
+        is_sooner = any(float(new[k]) < float(old[k]) for k in _COMPACTION_DELAYS if k in old)
+        is_sooner |= bool(self._limits())  # a lower retention closes the active segment sooner
+        if old.get(IMPORT_SOURCE) and not new.get(IMPORT_SOURCE):  # an import pauses the size limit
+            is_sooner |= "retention.bytes" in lowered_limits({}, new)
+        return self._starts("compact") or ("compact" in new["cleanup.policy"] and is_sooner)
 
     def _limits(self) -> dict[str, int]:
         # A topic that was only compacted has had no limits so far, whatever its settings said.

@@ -1,4 +1,4 @@
-"""A dry run's figure is exact, or says "up to" and is no lower than what the real change does."""
+"""A dry run's figure is no lower than what the real change does, and says if it is a bound."""
 
 import random
 import re
@@ -9,6 +9,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.testing import LocalBroker
+from ringlog.tools.cli.dry_runs import BOUND_NOTE
 from tests.features.terminal.conftest import fail_records
 from tests.fixtures.waiting import until
 
@@ -54,7 +55,7 @@ class Trial:
         assert code == 0, err
         return out + err
 
-    def compare(self, line, has_settled=lambda: True):
+    def compare(self, line, has_settled=lambda: True, *, is_exact=False):
         """Return the dry run's text, after comparing its figures with the real change."""
         before = self.stored()
         said = self.run(f"{line} --dry-run")
@@ -62,14 +63,15 @@ class Trial:
         until(has_settled)
         gone = before - (self.stored() if self.topic in self.admin.list_topics() else set())
         lost = [offset for partition, offset in gone if offset >= self.done[partition]]
-        check(said, r"(?:would delete|, with) (up to )?(?:about )?(\d+) (?:of|record)", len(gone))
-        check(said, rf"{self.group} would lose (up to )?(\d+)", len(lost))
+        total = r"(?:would delete|, with) (?:up to about )?(\d+) (?:of|record)"
+        check(said, total, len(gone), is_exact=is_exact)
+        check(said, rf"{self.group} would lose (\d+)", len(lost), is_exact=is_exact)
         return said
 
 
-def check(text, pattern, real):
-    bound, figure = re.search(pattern, text).groups()
-    assert int(figure) >= real if bound else int(figure) == real, (text, real)
+def check(text, pattern, real, *, is_exact=False):
+    figure = int(re.search(pattern, text)[1])
+    assert figure == real if is_exact else figure >= real and BOUND_NOTE in text, (text, real)
 
 
 @pytest.fixture(params=range(3))
@@ -101,7 +103,7 @@ def test_a_lower_age_limit(trial):
 def test_deletions_are_exact_until_transactions_leave_gaps(trial):
     offset = trial.random.randrange(trial.rows()[0].log_end)
     line = f"topic delete-records {trial.topic} --partition 0 --before-offset {offset}"
-    assert "up to" not in trial.compare(line)
+    trial.compare(line, is_exact=True)
     producer = BatchProducer(trial.address, transactional_id="import")
     with producer, suppress(KeyError), producer.transaction() as transaction:
         transaction.send(trial.topic, b"aborted", partition=0)
@@ -109,8 +111,8 @@ def test_deletions_are_exact_until_transactions_leave_gaps(trial):
         raise KeyError
     until(lambda: not any(row.held_back for row in trial.rows()))
     left = sum(offset >= trial.done[partition] for partition, offset in trial.stored())
-    check(trial.run(f"group delete {trial.group} --dry-run"), r"has (up to )?(\d+) record", left)
-    assert "with up to" in trial.compare(f"topic delete {trial.topic}")
+    check(trial.run(f"group delete {trial.group} --dry-run"), r"has (\d+) record", left)
+    trial.compare(f"topic delete {trial.topic}")
 
 
 def test_resets_redrives_and_discards_are_exact(trial):
@@ -126,7 +128,7 @@ def test_resets_redrives_and_discards_are_exact(trial):
         said = trial.run(f"{words} --dry-run")
         trial.run(words)
         left = trial.admin.count_dead_letters(trial.topic, trial.group, pending=True)
-        check(said, r"would \w+ (up to )?([1-9]\d*)", pending - left)
+        check(said, r"would \w+ ([1-9]\d*)", pending - left, is_exact=True)
 
 
 def test_the_real_change_gives_the_exact_surplus(trial):
@@ -134,3 +136,4 @@ def test_the_real_change_gives_the_exact_surplus(trial):
     surplus_mb = sum(size - 100_000 for size in sizes) / 1e6
     said = trial.run(f"topic alter {trial.topic} --config retention.bytes=100kB")
     assert f"({surplus_mb:,.1f} MB)" in said
+    assert "so all records of a partition over the limit are counted" in said

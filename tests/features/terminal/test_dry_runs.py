@@ -1,9 +1,12 @@
 """`--dry-run` counts what a deletion would remove, and removes nothing."""
 
+import re
+
 import pytest
 
 from ringlog.client import BatchProducer, Consumer
 from ringlog.testing import LocalBroker
+from ringlog.tools.cli.dry_runs import BOUND_NOTE
 from tests.fixtures.waiting import until
 
 
@@ -19,7 +22,8 @@ def dry_run(shop, broker, piped):
     def run(line):
         before = state()
         code, out, err = piped(*line.split(), "--dry-run", "-b", broker.address)
-        assert (code, err) == (0, "nothing was changed\n")
+        note = f"{BOUND_NOTE}\n" if re.search(r"\d records?\b", out) else ""
+        assert (code, err) == (0, f"{note}nothing was changed\n")
         assert state() == before
         cluster, *lines = out.splitlines()
         assert cluster == f"cluster {shop.describe_cluster().cluster_id} at {broker.address}"
@@ -67,7 +71,7 @@ def test_topic_alter(dry_run, shop):
         "would change retention.bytes of orders from -1 (unlimited) to 0",
         "would delete up to about 10 of 10 records",
     ]
-    assert "  mail would lose up to 6 unprocessed records" in lines
+    assert "  mail would lose 6 unprocessed records" in lines
     assert dry_run("topic alter orders --default retention.ms") == [
         "would change retention.ms of orders from 1d to 7d",
         "no record would be deleted",
@@ -79,11 +83,43 @@ def test_topic_alter(dry_run, shop):
     both = "--config cleanup.policy=compact,delete --config retention.ms=1h"
     assert "would delete up to about 10 of 10 records" in dry_run(f"topic alter orders {both}")
     shop.alter_topic("orders", {"cleanup.policy": "compact", "retention.bytes": 0})
-    assert dry_run("topic alter orders --config delete.retention.ms=1")[1:] == [
-        "compaction would delete replaced records or tombstones sooner"
-    ]
     assert "up to about 10 of 10" in dry_run("topic alter orders --config cleanup.policy=delete")[1]
     assert "at least 1 replica" in dry_run("topic alter --all --replication-factor 1")[0]
+
+
+@pytest.mark.parametrize(
+    ("before", "change"),
+    [
+        ({"cleanup.policy": "delete"}, "cleanup.policy=compact"),
+        ({}, "segment.ms=1s"),
+        ({}, "segment.bytes=16384"),
+        ({}, "max.compaction.lag.ms=1s"),
+        ({"min.compaction.lag.ms": "1h"}, "min.compaction.lag.ms=0"),
+        ({}, "min.cleanable.dirty.ratio=0.1"),
+        ({}, "delete.retention.ms=1"),
+        ({"cleanup.policy": "compact,delete"}, "retention.ms=1h"),
+        (
+            {"cleanup.policy": "compact,delete", "retention.bytes": "1GB", "import.source": "x"},
+            "import.source=",
+        ),
+    ],
+)
+def test_more_compaction_names_the_groups_that_can_lose_records(before, change, dry_run, shop):
+    shop.alter_topic("orders", {"cleanup.policy": "compact", **before})
+    lines = dry_run(f"topic alter orders --config {change}")
+    assert lines[1].startswith("compaction would delete")
+    assert lines[2] == "would delete up to about 10 of 10 records"
+    assert "  mail would lose 6 unprocessed records" in lines
+
+
+def test_a_transaction_elsewhere_changes_no_sentence(dry_run, shop, broker):
+    commands = ("topic delete orders", "group delete mail")
+    before = list(map(dry_run, commands))
+    shop.create_topic("other")
+    producer = BatchProducer(broker.address, transactional_id="nightly")
+    with producer, producer.transaction() as transaction:
+        transaction.send("other", b"one")
+    assert list(map(dry_run, commands)) == before
 
 
 def test_group_delete(dry_run):
