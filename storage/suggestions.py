@@ -6,7 +6,8 @@ brokers send their hints as plain text, so the options are added when a message 
 """
 
 import re
-from typing import NamedTuple
+import sys
+from typing import NamedTuple, TextIO
 
 from ringlog.storage.shell import join, quote
 
@@ -25,10 +26,14 @@ _USERS_TEXT = (
     r"|(?:after an outage error:|, the last:|attempt failed \(attempt|because it was rejected:"
     r"|cannot deserialize) (?s:.*)"
 )
+_DESCRIPTIONS = r"(?:file that `|the same )ringlog "  # of a command that has already run
 _OWN_OPTIONS = (
-    r"(?: --[a-z-]+| [A-Z\d]+)*? (?:(?:-b|--target) \S+ )?(-b|--target|--context|--credentials) "
+    r"(?: --[a-z-]+| [A-Z\d]+)*? (?:(?:-b|--target) \S+ )?"
+    r"(-b|--target|--context|--from|--(?:source-|target-)?credentials|--arbiter-\S+|--insecure) "
 )
 """The last option with which a suggested command already names a cluster."""
+
+UNKNOWN_ADDRESS = "HOST:PORT"  # it is invalid, so a pasted command stops
 
 
 class NamedCluster(NamedTuple):
@@ -40,6 +45,13 @@ class NamedCluster(NamedTuple):
     credentials: str | None = None
     """The path that `--credentials` gave, never the key itself."""
     context_credentials: str | None = None
+    context_confirms: bool = False
+    variable_servers: str | None = None
+    variable_credentials: str | None = None
+    store_url: str | None = None
+    source_credentials: str | None = None
+    target_credentials: str | None = None
+    arbiter_options: tuple[str, ...] = ()
     typed: tuple[str, ...] = ()
     """The command's arguments, which messages may repeat without quotes."""
 
@@ -58,19 +70,26 @@ def name_cluster(named: NamedCluster) -> None:
     _named = named
 
 
-def for_named_cluster(message: str, name: str = "") -> str:
+def for_named_cluster(message: str, name: str = "", stream: TextIO | None = None) -> str:
     """Add the cluster's options to each command in a message. Never pass a record's data.
 
     The options follow the command's name, because nothing marks the end of its arguments. `name` is
-    a group's id that the message has without quotes.
+    a group's id that the message has without quotes. `stream` defaults to standard output.
     """
     named = _named
-    if "ringlog " not in message or (named.servers is None and named.credentials is None):
+    if "ringlog " not in message:
         return message
+    # A variable may have been set for this command alone, so a person needs its value. A script's
+    # next command has the script's variables. The store of `--from` may be another cluster's.
+    if getattr(stream or sys.stdout, "isatty", bool)():  # an application may replace the stream
+        if named.servers is None and named.store_url is None:
+            named = named._replace(servers=named.variable_servers)
+        if named.credentials is None:
+            named = named._replace(credentials=named.variable_credentials)
     words = [name, *(re.sub(r"^--[\w-]+=", "", one) for one in named.typed)]
     # If an argument is quoted in the message, the same words without quotes may be a suggestion.
     kept = (one for one in words if re.search(COMMAND, one) and quote(one) not in message)
-    skipped = "|".join([*map(re.escape, kept), _USERS_TEXT])
+    skipped = "|".join([*map(re.escape, kept), _USERS_TEXT, _DESCRIPTIONS])
 
     def complete(found: re.Match[str]) -> str:
         if found["command"] is None:
@@ -82,16 +101,30 @@ def for_named_cluster(message: str, name: str = "") -> str:
 
 
 def _options(named: NamedCluster, command: str, own_option: str) -> list[str]:
-    """Return the options for a command. If it has its own address, it gets only the key file."""
-    if own_option in {"--context", "--credentials"}:
+    """Return the options for a command. If it has its own address, it gets only the key files."""
+    if own_option not in {"", "-b", "--target"}:
         return []
-    family = command.split()[1]
-    key_file = named.credentials
+    family, _, verb = command.removeprefix("ringlog ").partition(" ")
+    servers, key_file = named.servers, named.credentials
     words = []
+    if named.store_url is not None:
+        if family == "backup" and verb in {"list", "verify", "delete"}:
+            return ["--from", named.store_url]
+        words = ["--from", named.store_url] if family == "restore" else []
+        servers = servers or UNKNOWN_ADDRESS  # only the user knows which cluster writes the store
+    if verb == "promote" and named.context_confirms:
+        servers = UNKNOWN_ADDRESS  # it takes no context, so it would fail over without a question
     if named.context is not None and family != "mirror" and not own_option:
-        words = ["--context", named.context]
+        words += ["--context", named.context]
     else:
         key_file = named.context_credentials if key_file is None else key_file
-        if named.servers is not None and not own_option:
-            words = ["--target" if family in {"mirror", "restore"} else "-b", named.servers]
-    return words if key_file is None else [*words, "--credentials", key_file]
+        if servers is not None and not own_option:
+            words += ["--target" if family in {"mirror", "restore"} else "-b", servers]
+    source_key, target_key = named.source_credentials, named.target_credentials
+    if family != "mirror" and (source_key, target_key) != (None, None):
+        return [*words, "--credentials", "FILE"]  # that of the site whose address the user fills in
+    if own_option:  # a mirror's hint has an address only if it makes the source the target
+        source_key, target_key = target_key, source_key
+    for prefix, path in (("", key_file), ("source-", source_key), ("target-", target_key)):
+        words += [] if path is None else [f"--{prefix}credentials", path]
+    return [*words, *named.arbiter_options] if verb == "promote" else words

@@ -25,6 +25,7 @@ from tests.repo.source_tree import ROOT, assert_none, files
 from tests.repo.test_commands import ALL
 
 STAGING = NamedCluster(context="staging", servers="s:1", context_credentials="s.key")
+SITES = NamedCluster(servers="HOST:PORT", source_credentials="s.key", target_credentials="t.key")
 LOOKS_LIKE_ADVICE = "run ringlog topic delete orders"
 
 
@@ -78,6 +79,61 @@ def test_a_brokers_hint_gains_the_key_file_but_never_a_key(piped, tmp_path):
         assert piped(*shlex.split(re.search(r"run ringlog (.*?), or", error)[1])).code == 0
         assert piped(*describe, key_file).code == 0
         assert f"--credentials {secret}" not in piped(*describe, secret).err
+
+
+def test_a_terminal_also_gets_the_environments_cluster(piped):
+    with LocalBroker(keys=True) as secured:
+        variables = {
+            "RINGLOG_BOOTSTRAP_SERVERS": secured.address,
+            "RINGLOG_CREDENTIALS": str(secured.credentials),
+        }
+        error = in_terminal("topic", "describe", "orders", **variables).text
+        assert piped(*shlex.split(re.search(r"run ringlog (.*?), or", error)[1])).code == 0
+        assert in_terminal("topic", "describe", "orders", **variables).code == 0
+
+
+def test_backup_hints_keep_the_store(broker, piped, tmp_path):
+    url = (tmp_path / "store").as_uri()
+    with LocalBroker(object_store=url) as production:
+        production.produce("orders", "one")
+        assert piped("backup", "now", "-b", production.address).code == 0
+    for line in (
+        f"restore --target {broker.address} --topics typo",
+        f"backup delete -b {broker.address} --cluster typo --yes",
+        "backup verify --topics typo",
+    ):
+        error = piped(*line.split(), "--from", url).err
+        pasted = re.search(r"see ringlog (backup list [^,;\n]*)", error)[1]
+        assert (piped(*shlex.split(pasted)).code, broker.address in pasted) == (0, False), line
+    for spare in tmp_path.glob("store/*/spares/*"):
+        spare.write_text("damage")
+    verdict = piped("backup", "verify", "--from", url).out
+    assert "ringlog backup now -b HOST:PORT --full" in verdict
+    assert f"ringlog restore --from {url} --target HOST:PORT --skip-damaged" in verdict
+
+
+def test_hints_of_a_standby_keep_its_key_file_and_its_contexts_guard(broker, piped, tmp_path):
+    with LocalBroker(keys=True) as standby:
+        broker.produce("orders", "one")
+        key = str(standby.credentials)
+        sites = ("--source", broker.address, "--target", standby.address)
+        with subprocess.Popen(
+            command("mirror", "run", *sites, "--target-credentials", key), env=environment()
+        ) as mirror:
+            try:
+                named = ("-b", standby.address, "--credentials", key)
+                until(lambda: "orders" in piped("topic", "list", *named).out)
+            finally:
+                mirror.terminate()
+        assert piped("context", "add", "dr", *named, "--confirm").code == 0
+        (tmp_path / "rows").write_text("two\n")
+        error = piped("produce", "orders", tmp_path / "rows", "--context", "dr").err
+        pasted = re.search(r"ringlog (mirror promote[^;\n]*)", error)[1]
+        assert piped(*shlex.split(pasted)).code == 2
+        with LocalBroker() as third:
+            sites = ("--source", standby.address, "--target", third.address)
+            error = piped("mirror", "run", *sites, "--source-credentials", key).err
+        assert f"promote --target-credentials {key} --force --target SOURCE" in error
 
 
 def test_tables_json_and_terminals_show_complete_commands(staging, broker, tmp_path):
@@ -209,6 +265,25 @@ def test_the_log_of_a_workers_process_changes_only_in_ringlogs_words(staging, tm
         (NamedCluster(servers="a:1"), "`ringlog restore`", "`ringlog restore --target a:1`"),
         (NamedCluster(credentials=""), "ringlog doctor", "ringlog doctor --credentials ''"),
         (NamedCluster(servers="a:1"), "ringlog user add NAME --public-key KEY -b SITE", None),
+        (
+            SITES._replace(arbiter_options=("--insecure",)),
+            "ringlog mirror promote --force --target SOURCE",
+            (
+                "ringlog mirror promote --source-credentials t.key --target-credentials s.key "
+                "--insecure --force --target SOURCE"
+            ),
+        ),
+        (
+            SITES,
+            "ringlog mirror status",
+            (
+                "ringlog mirror status --target HOST:PORT --source-credentials s.key "
+                "--target-credentials t.key"
+            ),
+        ),
+        (SITES, "ringlog topic list", "ringlog topic list -b HOST:PORT --credentials FILE"),
+        (STAGING, "use a file that `ringlog user add` or `ringlog keys init` wrote", None),
+        (STAGING, "run the same ringlog restore again", None),
         (STAGING, "ringlog cluster local --install", None),
         (STAGING, "row 3 has b'see ringlog doctor'", None),
         (STAGING, "cannot deserialize t-0 at offset 1: see ringlog doctor", None),
@@ -258,6 +333,7 @@ def options_of(path):
 NOT_SUGGESTED = re.compile(
     r"ringlog (?:(?:produce|console|schema-registry):"  # the start of a message
     r"|worker[:,]|mirror run|soak --)"  # the options of a command that the user runs already
+    r"|file that `ringlog |the same ringlog "
     r"|(?:made by|files of|not as) ringlog export|size with ringlog produce"
 )
 

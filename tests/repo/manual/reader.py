@@ -144,6 +144,12 @@ class Reader(ExitStack):
 
     def agrees(self, shown, printed):
         ids = outputs.match(shown, printed)
+        if ids is None:
+            # The variables stand in for a reader's defaults, but suggested commands repeat them.
+            for flag, name in (("-b", "BOOTSTRAP_SERVERS"), ("--credentials", "CREDENTIALS")):
+                if value := self.variables.get(f"RINGLOG_{name}"):
+                    printed = re.sub(rf"\s{flag}\s+{re.escape(value)}", "", printed)
+            ids = outputs.match(shown, printed)
         for old, new in (ids or {}).items():
             self.ids.setdefault(old, new)
         return ids is not None

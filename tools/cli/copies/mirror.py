@@ -28,7 +28,7 @@ from ringlog.services.mirror.status import (
 )
 from ringlog.services.mirror.topics import check_pattern
 from ringlog.storage.shell import quote
-from ringlog.storage.suggestions import name_cluster, named_cluster
+from ringlog.storage.suggestions import UNKNOWN_ADDRESS, name_cluster, named_cluster
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -36,6 +36,7 @@ from ringlog.tools.cli.options import (
     Brokers,
     FiniteRange,
     json_option,
+    printable_path,
 )
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say, without_warnings
 from ringlog.tools.launch.repeated_options import AnyPattern, LastServers
@@ -363,8 +364,7 @@ def _connect(
     keys: Mapping[str, str | None],
     arbiter: ArbiterSecurity | None = None,
 ) -> SiteClient:
-    # A hint may come from either site, so the user must fill in its address.
-    name_cluster(named_cluster()._replace(servers="HOST:PORT"))
+    _name_sites(keys)
     own = keys[f"{site}_credentials"]
     config = ClientConfig(
         bootstrap_addresses(servers, {}, f"--{site}"),
@@ -372,6 +372,19 @@ def _connect(
         credentials=credentials_from(keys["credentials"] if own is None else own, os.environ),
     )
     return stack.enter_context(SiteClient(config, arbiter))
+
+
+def _name_sites(keys: Mapping[str, str | None]) -> None:
+    """Remember the key files for suggested commands."""
+    paths = {name: printable_path(path) for name, path in keys.items()}
+    arbiter = ["--insecure"] if click.get_current_context().params.get("insecure") else []
+    for name, path in paths.items():
+        if path and name.startswith("arbiter_"):
+            arbiter = [f"--{name.replace('_', '-')}", path, *arbiter]
+    source, target = paths["source_credentials"], paths["target_credentials"]
+    # A hint may come from either site, so the user must fill in its address.
+    named = named_cluster()._replace(servers=UNKNOWN_ADDRESS, arbiter_options=tuple(arbiter))
+    name_cluster(named._replace(source_credentials=source, target_credentials=target))
 
 
 def _log_to_stderr(stack: ExitStack, form: str, level: int) -> None:

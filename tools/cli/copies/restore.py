@@ -16,13 +16,12 @@ from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import RESTORE_REPORT_MS, BackupRequest
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.gaps import MAX_GAP
-from ringlog.tools.cli.copies.backup import checkpoint_options, progress_of
+from ringlog.tools.cli.copies.backup import Store, checkpoint_options, progress_of
 from ringlog.tools.cli.copies.backup_requests import client_config
 from ringlog.tools.cli.copies.new_readers import warnings_about_readers
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, context_option, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say, say_paragraph
-from ringlog.tools.launch.repeated_options import LastOne
 
 _REUSED_OFFSETS = (
     "note: new records will reuse the offsets of those that came after the checkpoint; if an "
@@ -32,7 +31,7 @@ _REUSED_OFFSETS = (
 
 @click.command(name="restore")
 @click.option(
-    "--from", "url", cls=LastOne, required=True, metavar="URL", help="The brokers' `object_store`."
+    "--from", "url", cls=Store, required=True, metavar="URL", help="The brokers' `object_store`."
 )
 @click.option(
     "--target",

@@ -24,7 +24,7 @@ _LEAST_CLIPPED = 6
 """A clipped column keeps at least this width."""
 _NAMES_AT_ENDS = 2
 """The first and the last cell can leave their row. Other cells must remain to keep it a table."""
-_BREAK = re.compile(r" (?!(?:-b|--context|--credentials|--target) )")
+_BREAK = re.compile(r" (?!(?:-b|--context|--credentials|--target|--from) )")
 """A space at which a line may end. Before these options, the line would end with a complete command
 that reaches another cluster."""
 _HAS_PRINTED = "ringlog.has_printed"
