@@ -11,10 +11,32 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from sqlalchemy import event
+from sqlalchemy import ColumnElement, SelectBase, TextClause, event
 from sqlalchemy.orm import InstanceState, ORMExecuteState, Session
 from sqlalchemy.orm.attributes import instance_state
 from sqlalchemy.orm.base import LoaderCallableStatus
+from sqlalchemy.sql import visitors
+
+
+class _Loaders(dict[str, Any]):
+    """An object's loaders while some attributes are hidden. A pickle gets only its own loaders."""
+
+    own: dict[str, Any]
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return dict, (self.own,)
+
+
+def _may_read_other_rows(expression: ColumnElement[Any]) -> bool:
+    """Return True if a mapped expression has a subquery, or SQL text that could be one."""
+    return any(
+        isinstance(part, SelectBase | TextClause) or getattr(part, "is_literal", False)
+        for part in visitors.iterate(expression)
+    )
+
+
+def _nothing(*_: object) -> LoaderCallableStatus:
+    return LoaderCallableStatus.ATTR_EMPTY
 
 
 class NewObject:
@@ -28,8 +50,7 @@ class NewObject:
         loads_anyway = getattr(state, "_load_pending", False)  # `enable_relationship_loading`
         related = () if loads_anyway else mapper.relationships
         names = [one.key for one in related if not one.load_on_pending]
-        is_own = mapper.persist_selectable.c.contains_column  # a subquery can read other rows
-        names += [one.key for one in mapper.column_attrs if not is_own(one.columns[0])]
+        names += [one.key for one in mapper.column_attrs if _may_read_other_rows(one.columns[0])]
         self._names = [name for name in names if state.dict.get(name) is None]
         self._deferred = [one.key for one in mapper.column_attrs if one.deferred]
         self._nulls = {name: None for name in self._names if name in state.dict}
@@ -45,18 +66,21 @@ class NewObject:
         state.expired_attributes -= self._expired
         # A deferred column that the database has generated is expired, and must still load.
         unset = [name for name in self._deferred if name not in state.expired_attributes]
-        state.callables = dict(state.callables) | dict.fromkeys(self._names + unset, self._nothing)
+        loaders = _Loaders(state.callables)
+        loaders.own = dict(state.callables)
+        loaders.update(dict.fromkeys(unset, _nothing))
+        loaders.update(dict.fromkeys(self._names, self._hidden))
+        state.callables = loaders
 
-    def _nothing(self, *_: object) -> LoaderCallableStatus:
+    def _hidden(self, *_: object) -> LoaderCallableStatus:
         self.was_read = True
         return LoaderCallableStatus.ATTR_EMPTY
 
     def reveal(self) -> None:
         """Undo `hide`. A second call does nothing."""
         state = self._state
-        state.callables = {
-            name: loader for name, loader in state.callables.items() if loader != self._nothing
-        }
+        ours = (_nothing, self._hidden)
+        state.callables = {name: one for name, one in state.callables.items() if one not in ours}
         state.dict.update(self._loaded)
         state.expired_attributes |= self._expired
         self._loaded = {}

@@ -3,7 +3,9 @@
 import asyncio
 import dataclasses
 import json
+import pickle
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import sqlalchemy as sa
@@ -187,6 +189,49 @@ def test_serializer_that_fails_without_the_related_row_gets_it(open_shop, caplog
     orders = iter([add_order(shop), add_order(shop)])
     with pytest.raises(SerializationFailed):
         shop.event_of(orders, value_serializer=lambda rest: str([one.user.id for one in rest]))
+
+
+@pytest.mark.parametrize("wrap", [lambda one: {"ids": [one]}, lambda one: SimpleNamespace(ids=one)])
+def test_a_used_iterator_inside_the_value_gives_no_shortened_event(open_shop, wrap):
+    def serialize(value):
+        return json.dumps(value, default=lambda one: getattr(one, "__dict__", None) or list(one))
+
+    shop = open_shop()
+    orders = [add_order(shop), add_order(shop)]
+    with pytest.raises(SerializationFailed):
+        shop.event_of(wrap(one.user.id for one in orders), value_serializer=serialize)
+
+
+def test_an_empty_relationship_is_reported_once(open_shop, caplog):
+    shop = open_shop()
+    shop.event_of(add_order(shop), value_serializer=lambda one: b"%d" % one.id)
+    assert caplog.messages == []
+    for _ in range(2):
+        assert shop.event_of(add_order(shop))["user"] is None
+    (warning,) = caplog.messages
+    assert "has an empty relationship" in warning
+
+
+def test_an_expression_of_the_objects_own_columns_is_published(open_shop):
+    shop = open_shop()
+    shop.Order.twice = orm.column_property(shop.Order.user_id * 2)
+    assert shop.event_of(add_order(shop), value_serializer=lambda one: b"%d" % one.twice) == 2
+    assert shop.event_of([add_order(shop)], value_serializer=lambda new: str(new[0].twice)) == 2
+
+
+def test_a_pickled_state_needs_no_ringlog(open_shop):
+    def loaders(order):
+        return json.dumps(b"ringlog" in pickle.dumps(sa.inspect(order).__getstate__()["callables"]))
+
+    shop = open_shop()
+    assert shop.event_of(add_order(shop), value_serializer=loaders) is False
+
+
+@pytest.mark.parametrize("make", [mock.Mock, mock.MagicMock])
+def test_a_users_test_may_mock_the_session(make):
+    session = make(spec=orm.Session)
+    Outbox(sa.MetaData()).send(session, "orders", {"id": 1})
+    assert session.execute.call_args.args[1]["record_value"] == b'{"id":1}'
 
 
 def test_failed_serializer_leaves_the_object_usable(open_shop):
