@@ -50,6 +50,11 @@ def test_damage_in_the_last_record_is_reported_before_any_access():
         decode(decode_lazily, front + b"nam\xff" + back)
 
 
+def test_a_huge_compressed_batch_is_decoded_at_once():
+    batch = encode_batch([bytes(70_000)] * MIN_RECORDS, timestamps=5, compression="lz4")
+    assert decode(decode_lazily, batch) == decode(decode_as, batch)
+
+
 def test_a_compressed_batch_is_postponed_too():
     lazy = decode(decode_lazily, large_batch(compression="gzip"))
     assert isinstance(lazy, LazyRecords)
