@@ -218,6 +218,15 @@ def flask_copy_after_a_read():
 
 
 @program
+def flask_row_lock_and_raw_write_then_commit_after_run():
+    def write(n):
+        db.session.execute(sa.select(Item).with_for_update()).all()
+        db.session.connection().connection.cursor().execute(INSERT, [n])
+
+    commit_after_run(db.session, write)
+
+
+@program
 def flask_function_fails_between_uncommitted_calls():
     def handle(record):
         db.session.execute(sa.select(sa.func.store(record.offset)))

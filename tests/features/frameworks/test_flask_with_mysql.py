@@ -137,6 +137,32 @@ def test_writes_that_a_stream_has_hidden_are_left_uncommitted(broker, shop, capl
     assert caplog.text.count("was not rolled back") == 1
 
 
+@pytest.mark.filterwarnings("ignore:Previous unbuffered result")
+def test_a_failed_calls_own_stream_is_ended_by_a_statement_of_the_session(broker, shop, caplog):
+    """With mysqlclient, the stream blocks any rollback until SQLAlchemy sees a statement fail."""
+    streams = []
+    statements = []
+
+    def handle(record):
+        shop.session.add(item := shop.Item(n=record.offset))
+        shop.session.flush()
+        if record.offset == 1:
+            streams.append(start_stream(shop))
+            sa.event.listen(
+                shop.session.connection(),
+                "before_cursor_execute",
+                lambda _connection, _cursor, statement, *_: statements.append(statement),
+            )
+            raise RejectRecord("the card was declined")
+        shop.session.commit()
+        assert item.n == record.offset
+
+    assert run(broker, handle, records=3) == [1]
+    assert shop.stored() == [0, 2]
+    assert len(statements) == 1
+    assert "writes are lost" not in caplog.text
+
+
 def test_a_failed_call_leaves_no_lock(broker, shop):
     def handle(record):
         if record.offset == 1:
