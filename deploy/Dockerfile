@@ -9,7 +9,7 @@ COPY --from=build /opt/ringlog /opt/ringlog
 # The base image has no bytecode, and our user cannot write any, so each health check would compile its imports.
 RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=1)"
 # Group 0 may write too, because OpenShift runs an image as an arbitrary uid in that group.
-RUN useradd --uid 10001 --no-create-home ringlog && install -d -o ringlog -g 0 -m 0770 /var/lib/ringlog
+RUN useradd --uid 10001 --no-create-home ringlog && install -d -o ringlog -g 0 -m 0775 /var/lib/ringlog
 USER 10001
 # The listeners are on loopback, and Kafka's is off until RINGLOG_KAFKA_LISTEN is set.
 # The broker prints the command that opens it to the host.

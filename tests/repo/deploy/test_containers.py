@@ -60,7 +60,7 @@ def test_image_compiles_the_standard_library_while_it_may_write():
 
 
 def test_image_lets_group_0_write_to_the_data_directory():
-    assert "-g 0 -m 0770 /var/lib/ringlog" in DOCKERFILE.partition("\nVOLUME ")[0]
+    assert "-g 0 -m 0775 /var/lib/ringlog" in DOCKERFILE.partition("\nVOLUME ")[0]
 
 
 def test_services_and_budget_select_their_pods():
