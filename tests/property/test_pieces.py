@@ -170,7 +170,13 @@ class Group:
             for one in records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", partition)
         )
         names = [f"ringlog.dlq.{name}" for name in ("partition", "offset", "attempts", "reason")]
-        return sorted([one[name] for name in names] for one in letters)
+        found = Counter(tuple(one[name] for name in names) for one in letters)
+        for letter in found:
+            # An invalid value is dead-lettered when it is decoded. Whether a seek back repeats that
+            # depends on how far the member had prefetched, also between two runs without pieces.
+            if letter[-1].startswith(b"cannot deserialize"):
+                found[letter] = 1
+        return found
 
 
 def play(seed, *, takes_pieces):
