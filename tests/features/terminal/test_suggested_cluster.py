@@ -2,6 +2,7 @@
 
 import ast
 import json
+import logging
 import re
 import shlex
 import subprocess
@@ -14,7 +15,7 @@ from confluent_kafka import Consumer, TopicPartition
 from ringlog.client import Admin, BatchProducer
 from ringlog.storage.suggestions import COMMAND, NamedCluster, for_named_cluster, name_cluster
 from ringlog.testing import LocalBroker
-from ringlog.tools.cli.output import ADVICE
+from ringlog.tools.cli.output import ADVICE, show_warnings
 from ringlog.tools.cli.terminal import layout
 from tests.features.terminal.conftest import fail_records
 from tests.fixtures.console import console_for
@@ -195,7 +196,7 @@ def test_the_consoles_pages_name_the_cluster(shop, broker, named):
 
 
 HANDLER = f"""
-import json, logging
+import json, logging, os, sys
 from ringlog.client import Record, RejectRecord
 
 class Lines(logging.Formatter):
@@ -205,6 +206,9 @@ class Lines(logging.Formatter):
 handler = logging.FileHandler("log")
 handler.setFormatter(Lines())
 logging.basicConfig(handlers=[handler])
+
+with open("started", "w") as file:
+    json.dump([sys.argv, dict(os.environ)], file)
 
 def handle(record: Record):
     logging.getLogger("app").warning("app: {LOOKS_LIKE_ADVICE}")
@@ -237,6 +241,30 @@ def test_the_log_of_a_workers_process_changes_only_in_ringlogs_words(staging, tm
     assert any("ringlog topic create --context staging later" in one for one in entries)
     for start in ("app: ", "it was rejected: ", "ConnectionRefusedError: "):
         assert any(start + LOOKS_LIKE_ADVICE in one for one in entries), start
+    # After a rollback, an older release gets these arguments. The application's own commands
+    # get these variables.
+    arguments, variables = json.loads((tmp_path / "started").read_text())
+    assert "--group=new" in arguments
+    assert not [one for one in (*arguments, *variables.values()) if '"staging"' in one]
+
+
+def test_a_log_record_keeps_its_template_and_its_other_arguments(named, caplog):
+    show_warnings()
+    named(NamedCluster(credentials="100%d.key"))
+    log, error = logging.getLogger("ringlog.client"), ValueError(LOOKS_LIKE_ADVICE)
+    advice, completed = "see ringlog doctor", "see ringlog doctor --credentials 100%d.key"
+    template = "%d of %r failed: %s, because it was rejected: %s"
+    log.warning(template, 3, LOOKS_LIKE_ADVICE, advice, error)
+    log.warning("%d failed; see ringlog doctor", 3)
+    log.warning(advice)
+    log.warning("see ringlog %s", "doctor")
+    in_argument, in_template, *others = caplog.records
+    assert (in_argument.msg, in_argument.args) == (
+        template,
+        (3, LOOKS_LIKE_ADVICE, completed, error),
+    )
+    assert (in_template.getMessage(), in_template.args) == (f"3 failed; {completed}", (3,))
+    assert [one.getMessage() for one in others] == [completed, completed]
 
 
 @pytest.mark.parametrize(
