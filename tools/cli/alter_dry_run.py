@@ -11,7 +11,7 @@ from ringlog.client.protocol.mirror import IMPORT_SOURCE, SITE_TOPIC
 from ringlog.client.topic_info import TopicInfo
 from ringlog.registry.history import is_tiered
 from ringlog.tools.cli.counts import records_in
-from ringlog.tools.cli.dry_runs import BOUND_NOTE, DryRun, check_not_internal
+from ringlog.tools.cli.dry_runs import BOUND_NOTE, DryRun, Note, check_not_internal
 from ringlog.tools.cli.output import counted
 from ringlog.tools.cli.records.retention_change import (
     first_unexpired,
@@ -76,14 +76,16 @@ class Alteration:
                 yield f"would change {name} of {before.name} from {old} to {new}"
         if self._factor != before.replication_factor:
             yield _factor_change(before, self._factor)
+        has_cuts = self._limits() or self._ends_tiering()
         if self._starts("compact"):
             yield "compaction would delete all but the newest record of each key"
+            yield from self._losses() if has_cuts else map(Note, self._losses())
         elif self._compacts_more():
-            yield "compaction would delete replaced records or tombstones sooner"
-        if self._compacts_more() or self._limits() or self._ends_tiering():
+            sooner = "compaction would delete replaced records or tombstones sooner"
+            yield Note(sooner) if has_cuts else sooner
             yield from self._losses()
         else:
-            yield "no record would be deleted"
+            yield from self._losses() if has_cuts else ["no record would be deleted"]
 
     def _losses(self) -> Iterator[str]:
         """Give upper bounds, and say why the real loss can be smaller."""
@@ -98,10 +100,10 @@ class Alteration:
         count = sum(cuts[row.partition] - row.log_start for row in before.partitions)
         yield f"would delete up to about {count} of {counted(records_in(before) or 0, 'record')}"
         if note := size_note(before, limits):
-            yield note
+            yield Note(note)
         if any(by_age[row.partition] > row.log_start for row in before.partitions):
             age = with_unit("retention.ms", limits["retention.ms"])
-            yield (
+            yield Note(
                 "records are counted by their timestamps, but a segment also stays until its last "
                 f"append is {age} old, so backfilled records are deleted later"
             )

@@ -137,3 +137,25 @@ def test_the_real_change_gives_the_exact_surplus(trial):
     said = trial.run(f"topic alter {trial.topic} --config retention.bytes=100kB")
     assert f"({surplus_mb:,.1f} MB)" in said
     assert "so all records of a partition over the limit are counted" in said
+
+
+def test_the_real_change_gives_megabytes_if_a_part_has_expired(broker, piped):
+    broker.create_topic("events")
+    with BatchProducer(broker.address) as producer:
+        for number in range(2000):
+            producer.send(
+                "events", random.randbytes(1000), timestamp_ms=1 if number < 500 else None
+            )
+    said = piped("topic", "alter", "events", "--config", "retention.ms=3d", "-b", broker.address)
+    assert "up to about 500 of 2000 records (0.5 MB)" in said.err
+
+
+def test_uploaded_records_that_are_still_local_count_once(piped, tmp_path):
+    with LocalBroker(object_store=tmp_path.as_uri()) as broker, Admin(broker.address) as admin:
+        admin.create_topic("events", config={"remote.storage.enable": "true"})
+        broker.produce("events", *(random.randbytes(10_000) for _ in range(200)))
+        assert piped("backup", "now", "-b", broker.address).code == 0
+        until(lambda: admin.describe_topic("events").partitions[0].remote_bytes > 2_000_000)
+        alter = ("topic", "alter", "events", "-b", broker.address, "--config")
+        assert "about 0 of 200 records" in piped(*alter, "retention.bytes=3MB", "--dry-run").out
+        assert "(0.5 MB)" in piped(*alter, "retention.bytes=1500kB").err

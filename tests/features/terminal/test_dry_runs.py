@@ -22,8 +22,11 @@ def dry_run(shop, broker, piped):
     def run(line):
         before = state()
         code, out, err = piped(*line.split(), "--dry-run", "-b", broker.address)
-        note = f"{BOUND_NOTE}\n" if re.search(r"\d records?\b", out) else ""
-        assert (code, err) == (0, f"{note}nothing was changed\n")
+        note = f"{BOUND_NOTE}\n" if re.search(r"\d records?\b", out + err) else ""
+        assert code == 0
+        if "alter" in line:  # it may explain its counts first
+            err = err[err.index(note or "nothing") :]
+        assert err == f"{note}nothing was changed\n"
         assert state() == before
         cluster, *lines = out.splitlines()
         assert cluster == f"cluster {shop.describe_cluster().cluster_id} at {broker.address}"
@@ -104,12 +107,40 @@ def test_topic_alter(dry_run, shop):
         ),
     ],
 )
-def test_more_compaction_names_the_groups_that_can_lose_records(before, change, dry_run, shop):
+def test_more_compaction_names_the_groups_that_can_lose_records(
+    before, change, shop, broker, piped
+):
     shop.alter_topic("orders", {"cleanup.policy": "compact", **before})
-    lines = dry_run(f"topic alter orders --config {change}")
-    assert lines[1].startswith("compaction would delete")
-    assert lines[2] == "would delete up to about 10 of 10 records"
+    _, out, err = piped(
+        "topic", "alter", "orders", "--config", change, "--dry-run", "-b", broker.address
+    )
+    lines = (out + err).splitlines()
+    assert any(line.startswith("compaction would delete") for line in lines)
+    assert "would delete up to about 10 of 10 records" in lines
     assert "  mail would lose 6 unprocessed records" in lines
+
+
+def test_a_pipe_gains_lines_only_in_place_of_a_false_promise(dry_run, shop, broker):
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", b"backfilled", key="ben", partition=1, timestamp_ms=1)
+    assert dry_run("topic alter orders --config cleanup.policy=compact")[1:] == [
+        "compaction would delete all but the newest record of each key"
+    ]
+    losses = [
+        "would delete up to about 11 of 11 records",
+        "would keep its 3 pending dead letters",
+        "orders is read by 2 groups:",
+        "  billing would lose 1 unprocessed record",
+        "  mail would lose 7 unprocessed records",
+    ]
+    lower = "topic alter orders --config retention.bytes=0 --config retention.ms=1h"
+    assert dry_run(lower)[2:] == losses
+    shop.alter_topic("orders", {"cleanup.policy": "compact,delete"})
+    assert dry_run(lower)[2:] == losses
+    assert dry_run("topic alter orders --config segment.ms=1s")[1:] == [
+        "compaction would delete replaced records or tombstones sooner",
+        *losses,
+    ]
 
 
 def test_a_transaction_elsewhere_changes_no_sentence(dry_run, shop, broker):
