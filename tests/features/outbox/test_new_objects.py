@@ -1,9 +1,9 @@
 """A new object's event has its generated columns, and no row that the flush has let it load."""
 
 import asyncio
+import copy
 import dataclasses
 import json
-import pickle
 from types import SimpleNamespace
 from unittest import mock
 
@@ -219,12 +219,15 @@ def test_an_expression_of_the_objects_own_columns_is_published(open_shop):
     assert shop.event_of([add_order(shop)], value_serializer=lambda new: str(new[0].twice)) == 2
 
 
-def test_a_pickled_state_needs_no_ringlog(open_shop):
+def test_a_copied_state_has_none_of_ringlogs_loaders(open_shop):
+    """A serializer that pickles the object copies its state in the same way."""
+
     def loaders(order):
-        return json.dumps(b"ringlog" in pickle.dumps(sa.inspect(order).__getstate__()["callables"]))
+        state = copy.deepcopy(sa.inspect(order).__getstate__()["callables"])
+        return json.dumps([type(state).__name__, *state])
 
     shop = open_shop()
-    assert shop.event_of(add_order(shop), value_serializer=loaders) is False
+    assert shop.event_of(add_order(shop), value_serializer=loaders) == ["dict"]
 
 
 @pytest.mark.parametrize("make", [mock.Mock, mock.MagicMock])
