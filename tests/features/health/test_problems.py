@@ -114,7 +114,8 @@ def test_every_tool_shows_a_transaction_that_holds_up_readers(tmp_path, monkeypa
             scrape_when(metrics, "problems", 1, kind="transaction_stuck", severity="stuck")
             for command in (["cluster", "status"], ["doctor"]):
                 assert main([*command, "--json", "-b", broker.address]) == 1
-                assert text in capfd.readouterr().out
+                named = text.replace("transaction list", f"transaction list -b {broker.address}")
+                assert f"{named} -b {broker.address}" in capfd.readouterr().out
             console = Overview(0, admin.cluster_status(), {}, {}, [], [], [])
             assert console.health.level == "bad"
             assert text in console.findings[0].text
