@@ -6,7 +6,7 @@ import click
 
 from ringlog.client.runtime.config import bootstrap_addresses
 from ringlog.client.runtime.credentials import Credentials
-from ringlog.tools.cli.completion import context_names
+from ringlog.tools.cli.completers import context_names
 from ringlog.tools.cli.contexts import file
 from ringlog.tools.cli.options import json_option
 from ringlog.tools.cli.output import print_json, print_table, say
