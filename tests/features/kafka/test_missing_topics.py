@@ -33,7 +33,7 @@ def test_the_log_and_doctor_name_it_until_it_is_created(broker, monkeypatch, cap
         assert REMEDY in warning
         assert caplog.text.count(REMEDY) == 1
         main(["doctor", "--json", "-b", broker.address])
-        assert REMEDY in capfd.readouterr().out
+        assert REMEDY.replace("create", f"create -b {broker.address}") in capfd.readouterr().out
         admin.create_topic("lines")
         until(lambda: not admin.cluster_status().warnings)
 

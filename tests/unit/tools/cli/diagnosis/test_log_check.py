@@ -154,9 +154,8 @@ def test_permission_error_is_reported_with_its_cause(
     deny(monkeypatch, "lstat", data_dir / "orders-0")
     (finding,) = log_check.verify_root(RealDirectory(data_dir)).findings
     assert (finding.severity, finding.path) == (Severity.DAMAGE, "orders-0")
-    assert (
-        "Permission denied (EACCES); make the user that runs the broker the owner" in finding.text
-    )
+    assert f"Permission denied (EACCES); this process runs as uid {os.geteuid()}" in finding.text
+    assert "make the user that runs the broker the owner" in finding.text
     assert log_check.partition_names(RealDirectory(data_dir)) == []
 
 
