@@ -58,7 +58,9 @@ def mock_group(world):
     group = world.poller.group = create_autospec(GroupAgent, instance=True)
     group.has_events = group.is_idle = False
     failures = SimpleNamespace(is_paused=False, limit_take=lambda most: most)
-    group.core = SimpleNamespace(failures=failures)
+    group.core = SimpleNamespace(
+        failures=failures, member=SimpleNamespace(session_left_ms=lambda _now_ms: 1)
+    )
     return group
 
 
