@@ -192,6 +192,7 @@ def play(seed, *, takes_pieces):
     with virtual_loop(2, seed) as loop, pytest.MonkeyPatch.context() as patch:
         loop.delays_ms = (1,)
         patch.setattr(record_decoder, "PIECE_BYTES", 2_000)
+        patch.setattr(record_decoder, "RAW_PIECE_BYTES", 10_000)
         patch.setattr(record_decoder.RecordDecoder, "take_piece", take_if_allowed)
         group = Group(loop, Script(seed))
         loop.run_until_complete(group.play())
