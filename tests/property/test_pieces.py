@@ -162,6 +162,21 @@ class Group:
             case _:
                 lockstep.sleep(MAX_PROCESSING_S + 1 if event == "late" else 0.2)
 
+    def deliveries(self):
+        """Return the calls, in the order that `retry_order` promises.
+
+        A due retry goes before the next take, so its place among the records that need not wait
+        for it depends on how many were prefetched, also between two runs without pieces.
+        """
+        order = self.script.settings["retry_order"]
+        sequences = defaultdict(list)
+        for partition, calls in self.calls.items():
+            for call in calls:
+                offset, attempt, _, key, _ = call
+                own = {"block": None, "key": key, "continue": offset if attempt > 1 else None}
+                sequences[partition, own[order]].append(call)
+        return sequences
+
     def dead_letters(self):
         """Return what each dead letter says about its record's place, attempts and failure."""
         letters = (
@@ -209,7 +224,7 @@ def _quiet_log(caplog):
 def test_the_same_records_are_delivered_acked_and_blamed(seed):
     group, _ = play(seed, takes_pieces=True)
     reference, _ = play(seed, takes_pieces=False)
-    assert group.calls == reference.calls
+    assert group.deliveries() == reference.deliveries()
     assert group.dead_letters() == reference.dead_letters()
 
 
