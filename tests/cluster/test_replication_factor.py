@@ -34,7 +34,7 @@ def cluster(tmp_path_factory, shared_zookeeper):
                 admin.make_replication_plan("old", 3)
     finally:
         alone.stop()
-    hosts = shared_zookeeper.make_chroot("grown")
+    hosts = shared_zookeeper.make_chroot(folder.name)
     cluster = LocalCluster(folder, hosts, settings=LONG_SESSION)
     cluster.broker(1).settings = {**LONG_SESSION, "RINGLOG_ADOPT": "true"}
     with cluster as running:

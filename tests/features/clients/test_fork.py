@@ -215,8 +215,8 @@ def test_child_forked_from_a_handler_exits_cleanly(address: str) -> None:
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_a_subclass_that_overrides_on_forked_is_called(address: str) -> None:
-    ended = run_program(BEGIN + OVERRIDES, address, make_topic(address, "fork-overrides"))
+def test_a_subclass_that_overrides_on_forked_is_called(address, tmp_path) -> None:
+    ended = run_program(BEGIN + OVERRIDES, address, make_topic(address, tmp_path.name))
     assert (ended.returncode, ended.stderr) == (0, "")
     assert ended.stdout == "AsyncBatchProducer AsyncConsumer BatchProducer Consumer\n"
 
