@@ -81,6 +81,43 @@ def test_a_call_that_ends_an_older_savepoint_and_fails_loses_no_row(broker, shop
     assert shop.stored() == [0, 1, 3]
 
 
+@pytest.mark.parametrize("driver", ["psycopg", pytest.param("psycopg2", marks=pytest.mark.peers)])
+def test_a_savepoint_from_before_the_first_write_outlasts_a_failed_call(broker, shop, caplog):
+    def handle(record):
+        if record.offset == 0:
+            shop.raw("SAVEPOINT batch")
+            return
+        shop.raw(f"INSERT INTO item VALUES ({record.offset})")
+        if record.offset == 1:
+            raise RejectRecord("the card was declined")
+        if record.offset == 3:
+            shop.raw("RELEASE SAVEPOINT batch")
+
+    assert run(broker, handle, 5) == [1]
+    shop.session.commit()
+    assert shop.stored() == [1, 2, 3, 4]
+    assert "a failed call was not rolled back" in caplog.text
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+@pytest.mark.parametrize("way", ["released", "session"])
+def test_a_failed_calls_own_savepoint_is_rolled_back(broker, shop, way):
+    def handle(record):
+        shop.raw("SAVEPOINT own")
+        if way == "released":
+            shop.raw(f"INSERT INTO item VALUES ({record.offset})")
+            shop.raw("RELEASE SAVEPOINT own")
+        else:
+            shop.insert(record.offset)
+        if record.offset == 1:
+            raise RejectRecord("the card was declined")
+        shop.session.commit()
+        shop.session.execute(sa.text("SELECT 1"))
+
+    assert run(broker, handle, 3) == [1]
+    assert shop.stored() == [0, 2]
+
+
 @each_database
 def test_a_write_after_the_drivers_commit_is_undone(broker, shop):
     def handle(record):
