@@ -157,6 +157,7 @@ class SendWindow:
         "_in_transit",
         "_is_draining",
         "_lost_number",
+        "_probe_number",
         "in_transit_bytes",
         "queue",
     )
@@ -170,6 +171,8 @@ class SendWindow:
         self._is_draining = False
         self._lost_number = 0
         """The number of the last abandoned request that may still be in transit, or 0."""
+        self._probe_number = 0
+        """The number of the last empty request, or 0."""
 
     @property
     def available_bytes(self) -> int:
@@ -192,9 +195,13 @@ class SendWindow:
         return self._estimator.is_late and self._estimator.max_bytes < MAX_IN_TRANSIT_BYTES
 
     @property
-    def ends_in_batches(self) -> bool:
-        """True if the last request in transit has batches, so its response may await a commit."""
-        return bool(self._in_transit) and self._in_transit[-1].size_bytes > 0
+    def has_unprobed_batches(self) -> bool:
+        """True if no empty request has followed the batches in transit, which may await a commit.
+
+        A probe that fails is not repeated. It can fail without any I/O, as for a broker that has
+        left the metadata, and the client would then never return to its sockets and its clock.
+        """
+        return bool(self._in_transit) and self._in_transit[-1].number > self._probe_number
 
     @property
     def needs_rtt_probe(self) -> bool:
@@ -218,6 +225,8 @@ class SendWindow:
             self._estimator.needs_rtt_probe = self._is_draining = False
             self._arrived_ms = now_ms
         self._count += 1
+        if not size_bytes:
+            self._probe_number = self._count
         self.in_transit_bytes += size_bytes
         timeouts = 1 + self.in_transit_bytes // BYTES_PER_TIMEOUT
         sent = SentRequest(

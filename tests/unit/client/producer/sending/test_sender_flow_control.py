@@ -39,6 +39,20 @@ def test_batch_awaiting_its_commit_does_not_occupy_the_window() -> None:
     assert world.take().batches == [other]
 
 
+def test_probe_that_fails_at_once_is_not_repeated() -> None:
+    world = World()
+    world.ack_first_batch()
+    world.open(FILLING)
+    other = world.open(partition=1)
+    world.open(partition=1)
+    filling, probe = leaving(world)
+    assert probe.body == PROBE
+    world.fail(probe, LOST, sent=False)
+    assert leaving(world) == []
+    world.answer(filling, 1)
+    assert world.take().batches == [other]
+
+
 def test_slow_commit_is_not_mistaken_for_congestion() -> None:
     world = World(linger_ms=0)
     world.ack_first_batch()
