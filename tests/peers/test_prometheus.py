@@ -303,7 +303,23 @@ def test_a_quiet_healthy_cluster_raises_no_alert(programs, tmp_path, zookeeper):
         with running_prometheus(programs, tmp_path, targets) as prometheus:
             probes = 'sum(increase(ringlog_requests_total{api="list_offsets"}[5m]))'
             prometheus.wait_for(f"{probes} > bool 24", 1)
-            assert prometheus.firing() == {}
+            # The disk's trend comes from every program on this machine. The next test has its own.
+            assert prometheus.firing().keys() <= {"RinglogDiskFillingUp"}
+
+
+def test_only_a_disk_that_keeps_filling_raises_an_alert(programs, tmp_path):
+    free_bytes = {
+        "quiet": "10000+0x90",
+        "slow": "10000-1x90",
+        "one-burst": "10000+0x80 9000+0x10",
+        "filling": "10000-50x90",
+    }
+    series = {}
+    for name, values in free_bytes.items():
+        series[f'ringlog_disk_free_bytes{{instance="{name}"}}'] = values
+        series[f'ringlog_disk_reserve_bytes{{instance="{name}"}}'] = "100+0x90"
+    expected = firing_by("instance", "90m", '{instance="filling"}')
+    evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
 
 
 def test_outbox_alerts(programs, tmp_path):
