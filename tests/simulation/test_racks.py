@@ -32,6 +32,10 @@ def test_readers_move_between_followers_and_leaders(kind):
     assert any(len(run(number, kind, 6_000)) == 2 for number in range(20))
 
 
+def test_packs_expire_after_the_operator_has_claimed_a_shared_store():
+    run(826730834, "tiered", 15_000)
+
+
 @seeds()
 @pytest.mark.parametrize("kind", KINDS)
 def test_invariants_hold(seed, kind):

@@ -15,6 +15,7 @@ from functools import partial
 from ringlog.archive import span_editor
 from ringlog.broker.backup import uploader
 from ringlog.broker.tiering.local_retention import unfinished_deletion
+from ringlog.client.protocol.backup import BackupRequest
 from ringlog.registry.history import ENABLE
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT
@@ -149,8 +150,10 @@ class TieredWorld(ClusterWorld):
         self.admin.delete_records(place, before)
 
     def _repeat_deletions(self, _: object) -> None:
-        """Do what the status asks of an operator after an interrupted deletion."""
+        """Do what the status asks of an operator after an interrupted or suspended deletion."""
         for broker in self.brokers.values():
+            if broker.context is not None and broker.context.backup.sharing:
+                broker.context.backup.ask(BackupRequest(self.events.now_ms, is_claim=True))
             for replica in () if broker.core is None else broker.core.tiering.retention.backlogs:
                 if before := unfinished_deletion(replica):
                     self.admin.delete_records(replica.key, before)
