@@ -220,7 +220,7 @@ def _quiet_log(caplog):
     caplog.set_level(logging.CRITICAL, "ringlog")  # for speed
 
 
-@seeds(*range(len(EVENTS)))
+@seeds(*range(len(EVENTS)), 433683433)  # the last one seeks while a key queue is read again
 def test_the_same_records_are_delivered_acked_and_blamed(seed):
     group, _ = play(seed, takes_pieces=True)
     reference, _ = play(seed, takes_pieces=False)

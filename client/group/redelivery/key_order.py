@@ -11,7 +11,7 @@ retries together with their head. Guarded by the consumer's lock.
 """
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
 from operator import attrgetter
 from typing import NamedTuple
@@ -62,6 +62,8 @@ class KeyQueues:
     def __init__(self) -> None:
         self.waiting = 0
         """The number of queued records, not counting the heads."""
+        self.dissolved: dict[int, object] = {}
+        """The keys of records that have returned from a queue to first delivery, by offset."""
         self._key_at: dict[int, object] = {}
         """The keys of in-flight and queued records, by offset."""
         self._queues: dict[object, list[Redelivery]] = {}
@@ -177,6 +179,20 @@ class KeyQueues:
         if not queue or queue[0].start != head:
             return []
         return [one.start for one in takewhile(attrgetter("is_new"), queue)]
+
+    def note_dissolved(self, offsets: Iterable[int]) -> None:
+        """Remember the keys of queued records that are about to return to first delivery."""
+        self.dissolved.update((at, self._key_at[at]) for at in offsets)
+
+    def keep_dissolved(self, is_undelivered: Callable[[int], bool]) -> None:
+        """Forget the dissolved records that the application has received."""
+        self.dissolved = {at: key for at, key in self.dissolved.items() if is_undelivered(at)}
+
+    def take_dissolved(self, end: int) -> Iterator[Redelivery]:
+        """Yield the dissolved records below `end`, ready for `add_redelivery`."""
+        for offset in sorted(at for at in self.dissolved if at < end):
+            self._key_at[offset] = self.dissolved.pop(offset)
+            yield Redelivery(offset, offset + 1, 1)
 
     def _index(self, key: object, offset: int) -> int | None:
         queue = self._queues.get(key, ())

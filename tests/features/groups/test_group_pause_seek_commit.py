@@ -291,6 +291,34 @@ def test_position_does_not_pass_a_record_blocked_by_its_key(tmp_path: Path) -> N
         assert consumer.position(*ZERO) == 1
 
 
+@pytest.mark.parametrize("is_prefetched", [False, True])
+@pytest.mark.parametrize("target", [4, 9])
+def test_a_seek_keeps_the_older_records_that_waited_for_their_key(
+    tmp_path: Path, target: int, is_prefetched: bool
+) -> None:
+    with broker_with_topic(tmp_path) as address, member(address, retry_order="key") as consumer:
+        with BatchProducer(address) as producer:
+            for key in "aaaaaaaabb":
+                producer.send(TOPIC, b"x", key=key)
+        consumer.nack(consumer.poll(60, max_records=1)[0])
+        for record in take(consumer, 3):  # the retry, and the records of the other key
+            consumer.ack(record)
+        consumer.commit()
+        waiting = list(range(1, 8))
+        if is_prefetched:
+            first = next(iter(consumer))
+            assert first.offset == waiting.pop(0)
+            consumer.ack(first)
+        consumer.seek(ZERO, target)
+        consumer.commit()
+        offsets = []
+        while 7 not in offsets:
+            records = consumer.poll(TIMEOUT_S)
+            assert records, f"only {offsets} were delivered"
+            offsets += [one.offset for one in records if consumer.ack(one) and one.key == b"a"]
+        assert offsets == waiting
+
+
 def test_replay_skips_records_that_the_group_would_dead_letter(tmp_path: Path) -> None:
     with (
         broker_with_topic(tmp_path, records=3) as address,
