@@ -1,6 +1,7 @@
 """Telling the end of the journal from lost frames, and from the gaps in a copy."""
 
 import random
+import re
 
 import pytest
 
@@ -90,7 +91,7 @@ def test_damage_to_unmarked_frames_does_not_pass_for_a_copy(kind):
         values_of(bench.restart_on(disk))
 
 
-@seeds(0, 1, 4, 11, 20, 29)
+@seeds(0, 1, 4, 11, 20, 29, 376804597)
 def test_a_slow_copy_has_all_that_was_acknowledged_before_it(seed):
     rng = random.Random(seed)
     bench = journaling(journal_bytes=1 << 20, inode=1)
@@ -115,9 +116,16 @@ def test_a_slow_copy_has_all_that_was_acknowledged_before_it(seed):
         if are_marks_first:
             copy.damage("durable-marks", 0, marks)
         copy.damage("journal", 0, journal)
-        found = values_of(bench.restart_on(copy))
-        assert len(found) >= before
-        assert found == sent[: len(found)]
+        try:
+            found = values_of(bench.restart_on(copy))
+        except PartitionDamaged as error:
+            # One missing frame that the mark names looks like a lost write, and must be reported.
+            first_damaged = int(re.search(r"offsets (\d+) to", str(error))[1])
+            if are_marks_first or first_damaged < before:
+                raise
+        else:
+            assert len(found) >= before
+            assert found == sent[: len(found)]
 
 
 @pytest.fixture
