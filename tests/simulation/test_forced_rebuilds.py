@@ -85,7 +85,7 @@ def run(seed: int) -> Counter[str]:
     return world.counts
 
 
-@seeds()
+@seeds(204409489)  # the order reaches a node that is stopping
 def test_random_forced_rebuilds_lose_no_acked_records(seed):
     run(seed)
 

@@ -36,6 +36,10 @@ def test_packs_expire_after_the_operator_has_claimed_a_shared_store():
     run(826730834, "tiered", 15_000)
 
 
+def test_a_store_without_a_checkpoint_is_not_rolled_back():
+    run(183893276, "tiered", 15_000)
+
+
 @seeds()
 @pytest.mark.parametrize("kind", KINDS)
 def test_invariants_hold(seed, kind):

@@ -22,7 +22,7 @@ from ringlog.broker.config.topic import TopicSettings
 from ringlog.broker.peers.heartbeats import HEARTBEAT_KEY
 from ringlog.replication.messages import Heartbeat, Message, Payload
 from ringlog.replication.state import RoleName
-from ringlog.storage.errors import StorageError
+from ringlog.storage.errors import LogDiscarded, StorageError
 from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.types import Buffer, Position
@@ -326,7 +326,7 @@ class World:
     def on_down(self, node: Node, error: Exception | None) -> None:
         """Schedule the node's restart. Each peer may or may not notice that it died."""
         rng = self._restart_rng
-        if error is not None:
+        if error is not None and not isinstance(error, LogDiscarded):  # an order during a stop
             self.counts["stopped by its disk"] += 1
             if not node.may_fail:
                 raise Violation(

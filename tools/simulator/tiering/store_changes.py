@@ -51,9 +51,10 @@ class StoreChanges:
     def _older_store(self, rng: random.Random) -> None:
         """Take away all that came after a recent checkpoint. The history's part returns later."""
         bucket, world = self._bucket, self._world
+        if not (recent := bucket.listing("cluster/checkpoints/")[-6:]):
+            return
         keys = list(bucket.objects)  # in the order of their creation
-        last = rng.choice(bucket.listing("cluster/checkpoints/")[-6:])
-        later = keys[keys.index(last) + 1 :]
+        later = keys[keys.index(rng.choice(recent)) + 1 :]
         for key in later:
             if "/history/" in key:
                 bucket.damage[key] = None
