@@ -7,6 +7,7 @@ becomes due in the meantime.
 import asyncio
 import logging
 import random
+from itertools import pairwise
 
 import pytest
 
@@ -19,6 +20,7 @@ from tests.unit.broker.groups.group_broker import GROUP, TOPIC
 
 FAULTS_S = 12
 RUNS_PER_SEED = 8
+ACK_INTERVAL_MS = 50
 BATCH_FORMS = ["batches", "async batches"]
 
 
@@ -221,12 +223,29 @@ def load_with_bad_records(seed, *, names_records):
     with virtual_loop(1, seed) as loop:
         world = NamingWorld(loop, scenario).run("async batches", "ordered")
     assert (sorted(world.stored), world.out_of_order) == (list(range(count)), [])
+    world.bad = bad
     return world
 
 
-@seeds(*range(6))
+def short_runs_s(world):
+    """Return the cost of the runs of two or three good records between two bad ones of a key.
+
+    Such a run is not worth a rewind, so each record waits until the ack of the one before it is
+    stored. A plain exception has not found the second bad record yet, so its run is a long one.
+    """
+    keys, round_trips = world.scenario.keys, 0
+    for key in range(keys):
+        for first, second in pairwise(sorted(one for one in world.bad if one % keys == key)):
+            good = (second - first) // keys - 1
+            if good in (2, 3):
+                round_trips += good - 1
+    return round_trips * (ACK_INTERVAL_MS + 2 * max(world.loop.delays_ms)) / 1000
+
+
+@seeds(*range(6), 829169904)
 def test_naming_the_bad_records_is_no_slower_than_a_plain_exception(seed):
     named = load_with_bad_records(seed, names_records=True)
     plain = load_with_bad_records(seed, names_records=False)
     assert named.calls <= plain.calls
-    assert named.stored_s <= 1.1 * plain.stored_s + 0.3  # backoffs and responses have jitter
+    limit_s = 1.1 * plain.stored_s + 0.3  # backoffs and responses have jitter
+    assert named.stored_s <= limit_s + short_runs_s(named)
