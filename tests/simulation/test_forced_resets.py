@@ -31,6 +31,10 @@ def test_a_producer_goes_on_when_a_broker_with_a_full_send_window_leaves_the_met
     assert run(519274551, has_faults=True)["group states compared"]
 
 
+def test_a_worker_repeats_a_last_commit_that_a_full_disk_has_refused():
+    assert run(51572899, has_faults=True)["group states compared"]
+
+
 @pytest.mark.parametrize("text", ["not polled since", "undoes the reset"], ids=["rewind", "skip"])
 def test_a_late_commit_is_found_if_the_consumer_sends_it(text, monkeypatch):
     def violations():

@@ -36,6 +36,7 @@ from ringlog.tools.simulator.cluster.groups.group_model import BY_MEMBER, Key
 from ringlog.tools.simulator.violation import Violation
 
 CLOSE_TIMEOUT_US = 6_000_000
+COMMIT_RETRY_US = 100_000
 POLL_RECORDS = 20
 
 
@@ -93,7 +94,7 @@ class _Consumer(ConsumerCore):
         )
         self._in_flight = self.core.in_flight
         self._agent.finders.append(ranges)
-        self._group = Group(
+        self._group: Group = Group(
             client.as_client, self._agent, self.core, self._prefetched, self._check_open
         )
         client.attach(self._group.driver)
@@ -109,14 +110,12 @@ class _Consumer(ConsumerCore):
 
     def nudge(self) -> None:
         """Wake the group agent, as the polling thread of a real consumer does."""
-        assert self._group is not None, "the consumer must have a group"
         self._group.driver.note_request()
 
     def commit_steps(
         self, offsets: dict[TopicPartition, int], clock_ms: Callable[[], int]
     ) -> Steps[None]:
         """Return the requests of `commit(offsets)`."""
-        assert self._group is not None, "the consumer must have a group"
         try:
             yield from self._group.commit_at(offsets, BY_MEMBER, clock_ms)
         finally:
@@ -128,7 +127,7 @@ class GroupMember:
 
     Attributes:
         client: The process that the member runs in.
-        is_gone: Whether that process has exited.
+        has_exited: Whether that process has exited.
     """
 
     def __init__(
@@ -179,8 +178,7 @@ class GroupMember:
         self._delivered_ms: dict[tuple[str, int, int], int] = {}
         """The time of each record's last delivery, by (topic, partition, offset)."""
         self._checked_timeouts: list[object] = []
-        assert config.group is not None, "the consumer must have a group"
-        self._group_id = config.group.group_id
+        self._group_id = self.core.member.group_id
         self.core.join(sorted(topics), dict(topics.values()))
         client.on_idle = self._run_application
         client.call(lambda: None)
@@ -238,18 +236,13 @@ class GroupMember:
         if self.core.has_events and (not self._work or self._style is ConsumeStyle.ITERATE):
             self._handle_rebalance()
             return True
-        if not self._work and not self._take():
-            return False
-        self._next()
+        if self._work or self._take():
+            self._next()
         return False
 
     def _handle_rebalance(self) -> None:
-        notice = self.core.take_notice(self._consumer.ahead)
-        if notice is None:
-            return
-        for holding in notice.revoked:
-            holding.is_revocation_reported = True
-        self.core.in_flight.request_step(sends_acks=True)
+        if (notice := self.core.take_notice(self._consumer.ahead)) is not None:
+            self.core.on_notice_reported(notice)
 
     def _take(self) -> bool:
         consumer, held = self._consumer, self.core.in_flight
@@ -343,8 +336,15 @@ class GroupMember:
     def _continue_commit(self, steps: Steps[None], response: Response | None) -> None:
         try:
             action = next(steps) if response is None else steps.send([response])
-        except (StopIteration, RinglogError):  # after an error, the records come again
+        except StopIteration:
             self._is_busy = False
+            return
+        except RinglogError:
+            # Records of a partition that is still assigned stay in flight, with no ack timeout.
+            # Only a commit finishes them, and no later poll may have a record of that partition.
+            self.client.later(COMMIT_RETRY_US, Kind.CALL, self._finish, self._polled[-1])
+            held = self.core.partitions
+            self._polled = [one for one in self._polled if (one.topic, one.partition) in held]
             return
 
         def on_done(response: Response, _now_ms: int) -> None:
