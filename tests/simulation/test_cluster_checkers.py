@@ -30,6 +30,7 @@ from ringlog.tools.simulator.cluster.workload import Producer
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
+from ringlog.tools.simulator.tiering.world import TieredWorld
 from ringlog.tools.simulator.violation import Violation
 from tests.simulation.fault_free_group import TOPIC, FaultFreeWorld, fault_free_options
 
@@ -231,6 +232,22 @@ def test_no_disk_is_wiped_while_the_groups_lack_another_voter() -> None:
     )
     world.faults._wipe(world.stream("wipe"))
     assert len(world.lost_disks) == 1
+
+
+@pytest.mark.parametrize(
+    ("world_type", "topic", "is_wiped"),
+    [(ClusterWorld, "t0.g.dlq", False), (ClusterWorld, "x0", True), (TieredWorld, "x0", False)],
+)
+def test_a_wipe_takes_the_majority_only_of_a_topic_that_the_run_does_not_need(
+    world_type: type[ClusterWorld], topic: str, is_wiped: bool
+) -> None:
+    world = FaultFreeWorld(1)
+    world.expendable_topics = world_type.expendable_topics
+    world._begin()
+    world.admin.create(topic, 3, 1, {})  # each broker has the only replica of one partition
+    world.until(lambda: world.admin.waiting == 0)
+    world.faults._wipe(world.stream("wipe"))
+    assert bool(world.lost_disks) == is_wiped
 
 
 def test_only_a_topic_being_deleted_may_commit_without_a_durable_majority() -> None:

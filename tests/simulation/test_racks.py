@@ -40,6 +40,10 @@ def test_a_store_without_a_checkpoint_is_not_rolled_back():
     run(183893276, "tiered", 15_000)
 
 
+def test_a_wipe_leaves_a_majority_to_topics_created_while_a_disk_was_full():
+    run(716467751, "tiered", 15_000)
+
+
 @seeds()
 @pytest.mark.parametrize("kind", KINDS)
 def test_invariants_hold(seed, kind):

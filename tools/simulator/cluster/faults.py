@@ -5,7 +5,7 @@ targets of the others.
 
 Only one replica of a partition is corrupted at a time. Another becomes eligible once the first has
 been re-replicated and may vote again. In runs that also wipe disks, all corruption and all wipes
-hit the same broker. A wipe is skipped if it would leave a `__groups` partition no majority.
+hit the same broker. A wipe is skipped if it would leave a needed partition no majority.
 """
 
 import random
@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.tools.simulator.cluster.broker_process import (
     CAPACITY_BYTES,
@@ -256,22 +255,23 @@ class FaultInjector:
 
     def _wipe(self, rng: random.Random) -> None:
         self._victim.crash(rng.choice(POWER_CUTS))
-        if not self._victim.is_up and self._wipes < MAX_WIPES and self._groups_outlast_a_wipe():
+        if not self._victim.is_up and self._wipes < MAX_WIPES and self._topics_outlast_a_wipe():
             self._wipes += 1
             self._world.lost_disks[self._victim.directory_id] = self._victim.disk
             self._victim.wipe()
 
-    def _groups_outlast_a_wipe(self) -> bool:
-        """Return True if each partition of the groups' topic has a majority without the victim.
+    def _topics_outlast_a_wipe(self) -> bool:
+        """Return True if each partition that the run needs has a majority without the victim.
 
-        That topic is created during the faults. A broker that was down then has no vote until it
-        has caught up, so a wipe would be a second failure, after which groups rightly stop.
+        If a topic is created while a broker is down or full, that broker has no vote until it has
+        caught up. A wipe would then be a second failure, after which the partition rightly stops.
         """
-        topic = self._world.topics.get(GROUPS_TOPIC)
         brokers = self._world.brokers.values()
         others = {broker.directory_id for broker in brokers if broker is not self._victim}
-        return topic is None or all(
+        return all(
             2 * len(others.intersection(row.directories)) > len(row.replicas)
+            for topic in self._world.topics.values()
+            if topic.name not in self._world.expendable_topics
             for row in topic.partitions
         )
 

@@ -40,6 +40,8 @@ REPLAY_US = 5_000_000
 class TieredWorld(ClusterWorld):
     """One run with tiered storage."""
 
+    expendable_topics = ()  # the backup reads every topic, and TS7 allows it no problem
+
     def __init__(
         self,
         seed: int,
