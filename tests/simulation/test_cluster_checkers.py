@@ -14,7 +14,7 @@ import pytest
 from ringlog.broker.peers.gossip import RAFT_FIRST_BYTE
 from ringlog.broker.replicas.disk_io import RuntimeDisk
 from ringlog.broker.replicas.partition import Partition
-from ringlog.registry.model import TopicState
+from ringlog.registry.model import Assignment, Moving, TopicState
 from ringlog.replication.driver import Driver
 from ringlog.replication.messages import VoteAnswer, decode
 from ringlog.storage.compaction.key_map import KeyMap
@@ -23,7 +23,7 @@ from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.state.raft_state import RaftState
 from ringlog.storage.types import Position
 from ringlog.tools.simulator.cluster.checks.compaction_model import CheckedPart
-from ringlog.tools.simulator.cluster.checks.liveness import replicas_of
+from ringlog.tools.simulator.cluster.checks.liveness import describe_pending, replicas_of
 from ringlog.tools.simulator.cluster.options import COMPACTED_SEEDS, Topic
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 from ringlog.tools.simulator.cluster.workload import Producer
@@ -209,6 +209,31 @@ def test_vote_for_a_wiped_candidate_is_not_a_double_vote() -> None:
     for broker in world.brokers.values():
         broker.crash(CrashMode.KILL)
     world._until(lambda: bool(wiped), 60_000_000, lambda: "no vote was granted")
+
+
+@pytest.mark.parametrize(("wiped", "must_finish"), [("joined", False), ("departed", True)])
+def test_a_move_must_finish_only_if_a_majority_of_its_raft_voters_is_left(
+    wiped: str, must_finish: bool
+) -> None:
+    world = FaultFreeWorld(1)
+    world._begin()
+    world.admin.create("x0", 1, 2, {})
+    world.until(lambda: world.admin.waiting == 0)
+    topic = world.topics["x0"]
+    joined, stayed = topic.partitions[0].replicas
+    (departed,) = world.brokers.keys() - {joined, stayed}
+    # Raft has completed this move, but the controller has not recorded the result yet.
+    row = Assignment(
+        replicas=(departed, stayed),
+        directories=(world.brokers[departed].directory_id, world.brokers[stayed].directory_id),
+        moving=Moving(target=(joined, stayed), max_bytes_per_second=0),
+    )
+    victim = world.brokers[joined if wiped == "joined" else departed]
+    victim.crash(CrashMode.KILL)
+    victim.wipe()
+    topics = {**world.topics, "x0": msgspec.structs.replace(topic, partitions=(row,))}
+    with mock.patch.object(ClusterWorld, "topics", topics):
+        assert ("x0-0 has the assignment" in describe_pending(world)) == must_finish
 
 
 def test_no_disk_is_wiped_while_the_groups_lack_another_voter() -> None:

@@ -44,6 +44,10 @@ def test_a_wipe_leaves_a_majority_to_topics_created_while_a_disk_was_full():
     run(716467751, "tiered", 15_000)
 
 
+def test_a_move_need_not_finish_after_one_of_its_two_final_voters_is_wiped():
+    run(450679966, "plain", 15_000)
+
+
 @seeds()
 @pytest.mark.parametrize("kind", KINDS)
 def test_invariants_hold(seed, kind):

@@ -1,10 +1,10 @@
 """Decides whether a simulated cluster is quiescent, and explains why it is not."""
 
-from operator import eq
 from typing import TYPE_CHECKING
 
 from ringlog.broker.replicas.partition import Partition
 from ringlog.registry.plan import IN_PROGRESS
+from ringlog.replication.quorum import is_majority
 from ringlog.storage.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -38,9 +38,8 @@ def compacted_offsets(world: "ClusterWorld") -> int:
     """Return how many offsets the open replicas have compacted, in all."""
     return sum(
         replica.log.compaction.clean
-        for topic in world.options.topics
-        for number in range(topic.partitions)
-        for replica in replicas_of(world, TopicPartition(topic.name, number))
+        for place in world.partitions
+        for replica in replicas_of(world, place)
     )
 
 
@@ -67,22 +66,32 @@ def _pending_work(world: "ClusterWorld") -> list[str]:
 def _pending_reassignments(world: "ClusterWorld") -> list[str]:
     """Describe the unfinished plans and the partitions that still have to be reassigned."""
     reasons, is_lost = [], False
+    directories = {broker.directory_id for broker in world.brokers.values()}
     for topic in world.topics.values():
         for number, row in enumerate(topic.partitions):
             place = TopicPartition(topic.name, number)
-            named = [world.brokers[broker].directory_id for broker in row.replicas]
-            left = sum(map(eq, named, row.directories))
-            if 2 * left <= len(named):
+            named = tuple(world.brokers[broker].directory_id for broker in row.replicas)
+            if not is_majority(directories, _voters(world, place) or row.directories):
                 # At least half of the voters were wiped, so neither this partition nor any plan
                 # that moves it can make progress.
                 is_lost = True
-            elif row.moving is not None or left < len(named):
+            elif row.moving is not None or row.directories != named:
                 reasons.append(f"{place} has the assignment {row}")
     plans = () if is_lost else world.registry_service.shared.plans
     return [
         *(f"plan {plan.plan_id} is {plan.state}" for plan in plans if plan.state in IN_PROGRESS),
         *reasons,
     ]
+
+
+def _voters(world: "ClusterWorld", place: TopicPartition) -> tuple[str, ...]:
+    """Return the voters in the most up-to-date open log, or () if there is no such log.
+
+    The assignment names the old voters until a move has ended, and so may a departing replica.
+    """
+    replicas = replicas_of(world, place)
+    newest = max(replicas, key=lambda one: (one.log.raft_log.last_term, one.log.end), default=None)
+    return () if newest is None else newest.group.configuration.voters
 
 
 def _partition_problem(world: "ClusterWorld", place: TopicPartition, factor: int) -> str:
