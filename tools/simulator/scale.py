@@ -12,6 +12,7 @@ from typing import NamedTuple
 from ringlog.storage.types import Buffer
 from ringlog.tools.frozen_heap import frozen_heap
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
+from ringlog.tools.simulator.cluster.checks.liveness import replicas_of
 from ringlog.tools.simulator.cluster.options import Options, Topic
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.world import BOOT_US, ClusterWorld, logging_disabled
@@ -91,15 +92,10 @@ class _MeteredWorld(ClusterWorld):
         return {"idle": idle, "one fails": failure}
 
     def _has_leaders(self) -> bool:
-        led = {
-            slot.partition.key
-            for broker in self.brokers.values()
-            if broker.core is not None
-            for topic in broker.core.partitions.topics.values()
-            for slot in topic.slots.values()
-            if slot.partition is not None and slot.partition.is_leader
-        }
-        return led.issuperset(self.partitions)
+        return all(
+            any(replica.is_leader for replica in replicas_of(self, place))
+            for place in self.partitions
+        )
 
     def _cost_of(self, duration_ms: int) -> Cost:
         # A full collection would otherwise charge one broker for the objects of all of them.
