@@ -219,6 +219,35 @@ class TestKafka(OutsideConformance):
         until(assigned.is_set)
         assert_drained(pubsub, topic, consumer)
 
+    @pytest.mark.parametrize("closes_at_once", [False, True])
+    def test_ack_during_a_rebalance_is_committed_after_it(
+        self, pubsub, topic, admin, monkeypatch, closes_at_once
+    ):
+        group, assign = f"{pubsub.map_topic(topic)}..workers", RangePartitionAssignor.assign
+        settings = KafkaBackend.settings.fget
+        fresh = property(lambda backend: {**settings(backend), "metadata_max_age_ms": 500})
+        monkeypatch.setattr(KafkaBackend, "settings", fresh)
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        send(pubsub, topic, 1)
+        message = receive(consumer)
+        rebalancing = threading.Event()
+
+        def assign_slowly(*arguments):
+            rebalancing.set()
+            threading.Event().wait(1)
+            return assign(*arguments)
+
+        def committed():
+            return sum(each.offset for each in admin.list_group_offsets(group)[group].values())
+
+        monkeypatch.setattr(RangePartitionAssignor, "assign", staticmethod(assign_slowly))
+        admin.create_partitions({pubsub.map_topic(topic): 9})
+        until(rebalancing.is_set)
+        consumer.acknowledge(message)
+        if closes_at_once:
+            consumer.close()
+        until(lambda: committed() == 1, "the ack to be committed")
+
     def test_sasl_login(self, settings, server, topic):
         settings |= server.sasl
         with get_pubsub(**settings, kafka_sasl_password=servers.PASSWORD) as pubsub:

@@ -238,6 +238,8 @@ class _Receiver(Receiver):
         self._failure: Exception | None = None
         self._closing = threading.Event()
         self._committing = RLock()
+        self._uncommitted: dict[Any, int] = {}
+        """By partition, the offset of the last ack, if a rebalance has refused its commit."""
         shared = subscription.consumer_type == "shared"
         self._consumer = kafka.KafkaConsumer(
             **backend.settings,
@@ -286,12 +288,30 @@ class _Receiver(Receiver):
                         "Close it or use another subscription name."
                     )
 
-    def _commit(self, offsets: Mapping[Any, int]) -> None:
-        with contextlib.suppress(*_REBALANCING):  # the partition's next owner delivers them again
-            self._consumer.commit(
-                {key: kafka.OffsetAndMetadata(offset, "", -1) for key, offset in offsets.items()},
-                _TIMEOUT_MS,
-            )
+    def _commit(self, offsets: Mapping[Any, int]) -> bool:
+        """Return False if a rebalance has refused the commit."""
+        wanted = {key: kafka.OffsetAndMetadata(offset, "", -1) for key, offset in offsets.items()}
+        try:
+            self._consumer.commit(wanted, _TIMEOUT_MS)
+        except _REBALANCING:
+            return False
+        return True
+
+    def _ack(self, partition: object, offset: int) -> None:
+        with self._committing:
+            self._uncommitted.pop(partition, None)
+            position = self._inbox.ack(partition, offset)
+            if self._group is None or position is None:
+                return
+            if not self._commit({partition: position}):
+                self._uncommitted[partition] = offset
+
+    def _repeat_refused_acks(self) -> None:
+        """A partition that stays here is not read again, so no later ack may cover these."""
+        if self._uncommitted:
+            self._finish_joining()
+        for partition, offset in self._uncommitted.copy().items():
+            self._ack(partition, offset)
 
     def _finish_joining(self) -> None:
         """Wait for a join that outlasted a poll. kafka-python drops one that ends between polls."""
@@ -312,6 +332,8 @@ class _Receiver(Receiver):
                 # Take every record. kafka-python can stall on a half-read fetch after a pause.
                 fetched = consumer.poll(_POLL_S * 1000, max_records=sys.maxsize)
                 self._inbox.put([_delivery(key, each) for key in fetched for each in fetched[key]])
+                self._repeat_refused_acks()
+            self._repeat_refused_acks()  # for an ack just before `close`
         except Exception as error:  # noqa: BLE001 `receive` raises it
             self._failure = error
 
@@ -325,10 +347,7 @@ class _Receiver(Receiver):
 
     @_translated_errors()
     def ack(self, delivery: Delivery) -> None:
-        with self._committing:
-            offset = self._inbox.ack(*delivery.token)
-            if self._group is not None and offset is not None:
-                self._commit({delivery.token[0]: offset})
+        self._ack(*delivery.token)
 
     @_translated_errors()
     def close(self, *, unsubscribe: bool) -> None:
