@@ -32,8 +32,6 @@ from tests.unit.broker.groups.group_broker import CallbackReply, LoopbackClient
 
 MAX_BUSY_ITERATIONS = 5_000
 
-_connection_ids = itertools.count()
-
 
 class VirtualLoop(asyncio.BaseEventLoop):
     """An event loop that runs the broker and advances its clock instead of sleeping."""
@@ -43,6 +41,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
         self.bench, self.rng = bench, rng
         self.delays_ms = rng.choice(((1,), (1, 2, 10), (1, 20, 80)))
         self.connections: list[MemoryConnection] = []
+        self.connection_ids = itertools.count()
+        """The id decides when a held fetch gets its pulses, so earlier runs must not affect it."""
         self._selector = self
         self._clock_resolution = 1e-6
         self._rounds = 0
@@ -108,7 +108,7 @@ class MemoryConnection:
         self._loop, self._wake = loop, wake
         self._up: deque[Sequence[Buffer]] = deque()
         self._down: deque[list[Buffer]] = deque()
-        self._sender = b"%d" % next(_connection_ids)
+        self._sender = b"%d" % next(loop.connection_ids)
         self._arrived = self.outstanding = 0
         self._is_cut = False
         loop.connections.append(self)
