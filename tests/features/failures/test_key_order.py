@@ -5,9 +5,9 @@ becomes due in the meantime.
 """
 
 import asyncio
+import itertools
 import logging
 import random
-from itertools import pairwise
 
 import pytest
 
@@ -141,26 +141,35 @@ class Loader:
             known.add(number)
 
 
+def check_key_order(run, form, first_connection=0):
+    rng = random.Random(run)
+    partitions = rng.choice([1, 2])
+    gap_s = rng.choice([0, 0.05])
+    scenario = Scenario(
+        120,
+        lambda *_: None,
+        keys=partitions * rng.choice([1, 2, 5]),
+        partitions=partitions,
+        sent_at_s=lambda number: number * gap_s,
+        patience_s=FAULTS_S + 30,
+    )
+    with virtual_loop(partitions, run) as loop:
+        loop.connection_ids = itertools.count(first_connection)
+        world = World(loop, scenario)
+        loader = Loader(world, rng, form)
+        loop.run_until_complete(finish(world, [loader.keep_running()]))
+    assert (loader.too_early, world.dead) == ([], []), f"run {run}"
+
+
 @seeds(0, 1)
 @pytest.mark.parametrize("form", [*BATCH_FORMS, "async run", "iteration"])
 def test_no_retry_overtakes_an_older_record_of_its_key(seed, form):
     for run in range(seed * RUNS_PER_SEED, (seed + 1) * RUNS_PER_SEED):
-        rng = random.Random(run)
-        partitions = rng.choice([1, 2])
-        gap_s = rng.choice([0, 0.05])
-        scenario = Scenario(
-            120,
-            lambda *_: None,
-            keys=partitions * rng.choice([1, 2, 5]),
-            partitions=partitions,
-            sent_at_s=lambda number, gap_s=gap_s: number * gap_s,
-            patience_s=FAULTS_S + 30,
-        )
-        with virtual_loop(partitions, run) as loop:
-            world = World(loop, scenario)
-            loader = Loader(world, rng, form)
-            loop.run_until_complete(finish(world, [loader.keep_running()]))
-        assert (loader.too_early, world.dead) == ([], []), f"run {run}"
+        check_key_order(run, form)
+
+
+def test_a_retry_that_starts_a_pause_stays_behind_the_older_records_of_its_batch():
+    check_key_order(7859026146, "batches", first_connection=5)
 
 
 @pytest.mark.parametrize("keys", [1, 2])
@@ -235,7 +244,8 @@ def short_runs_s(world):
     """
     keys, round_trips = world.scenario.keys, 0
     for key in range(keys):
-        for first, second in pairwise(sorted(one for one in world.bad if one % keys == key)):
+        bad = sorted(one for one in world.bad if one % keys == key)
+        for first, second in itertools.pairwise(bad):
             good = (second - first) // keys - 1
             if good in (2, 3):
                 round_trips += good - 1

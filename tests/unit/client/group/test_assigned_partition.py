@@ -225,6 +225,29 @@ def test_dead_lettered_or_dropped_record_unblocks_its_key(comes_again: bool) -> 
     assert [one.start for one in assigned.redeliveries.take_due(1_000)] == [1 if comes_again else 2]
 
 
+@pytest.mark.parametrize("steps", [[(0, 1)], [(0,), (1,)], [(1,), (0,)]], ids=str)
+def test_retry_waits_for_an_older_record_whichever_is_taken_back_first(steps) -> None:
+    assigned = assigned_partition(order="key")
+    in_flight, fetch_state = assigned._in_flight, assigned.fetch_state
+    rows = [record(0, b"a"), record(1, b"a")]
+    deliver(assigned, *rows)
+    fetch_state.position = 2
+    in_flight.fail(rows[1], NACK, -1, "")
+    assigned.redeliveries.note_failures()
+    assigned.outbox.request(send_all=True)
+    stored(assigned, 0, Retry(1, 2, 2, 0))
+    assert [one.start for one in assigned.redeliveries.take_due(1_000)] == [1]
+    rows[1] = record(1, b"a", attempt=2)
+    in_flight.add_records(assigned.deliveries, [rows[1]], attempt=2, from_range_reader=True)
+
+    for step in steps:
+        if (rewind := assigned.redeliver(in_flight.take_back(rows[at] for at in step))) is not None:
+            fetch_state.position = rewind
+    assert (list(assigned.range_reader.pending), assigned.redeliveries.due(1_000)) == ([], [])
+    assert passing(assigned, [record(0, b"a")]) == (1, [0])
+    assert assigned.redeliveries.due(1_000) == [Redelivery(1, 2, 2)]
+
+
 def test_rewind_does_not_queue_a_record_twice() -> None:
     assigned = assigned_partition(order="key")
     deliver(assigned, record(0, b"a"))
