@@ -208,7 +208,8 @@ def test_queue_for_paused_peer_is_bounded_and_cleared_on_disconnect(
         for _ in range(12):
             local.node.call(fill_queue)
         assert links.dropped[DropReason.BULK_FULL] > 0
-        until(lambda: (directory(2), False) in local.replica.peers)
+        # ZeroMQ's thread may lag, and the socket's buffers can then still take the whole queue.
+        until(lambda: local.node.call(fill_queue) or local.saw_disconnect(2))
         assert links._peers[2].bulk.size_bytes <= 8 * MIB
         until(lambda: links._peers[2].bulk.size_bytes == 0)
         until(lambda: links.dropped[DropReason.LINK_ENDED] > 0)
