@@ -307,7 +307,7 @@ class _Receiver(Receiver):
                 self._uncommitted[partition] = offset
 
     def _repeat_refused_acks(self) -> None:
-        """A partition that stays here is not read again, so no later ack may cover these."""
+        """Retry the commits that a rebalance refused, for the partitions still assigned."""
         if self._uncommitted:
             self._finish_joining()
         for partition, offset in self._uncommitted.copy().items():
