@@ -1,9 +1,9 @@
-"""Record the public API of a release, and compare the current code with such a record.
+"""Record the documented names of a release, and compare the current code with that record.
 
-A snapshot maps each name to a few facts about it, one name per line, and leaves out what an earlier
-snapshot already says. To take one, copy this folder into a checkout of the release, and run there:
+The snapshot maps each name to a few facts about it, one name per line. To replace it, run this in a
+checkout of the release:
 
-    python -m tests.compat.snapshot X_Y_Z
+    python -m tests.compat.snapshot
 """
 
 import ast
@@ -33,21 +33,17 @@ from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.broker import InProcessBroker
 
 
-def numbers(release):
-    """Return a name such as `0_10_0` as numbers. As text, it would come before `0_2_0`."""
-    return tuple(map(int, release.split("_")))
-
-
 FOLDER = Path(__file__).parent
-RELEASES = {
-    release: json.loads((FOLDER / f"api_{release}.json").read_text())
-    for release in sorted((path.stem[4:] for path in FOLDER.glob("api_*")), key=numbers)
-}
+SNAPSHOT = FOLDER / "api.json"
 # A module's API is its `__all__`, or else the names that it defines and that the docs mention.
 MODULES = """
     client client.cluster_info client.group_info client.topic_info client.tracing envelope
     django django.outbox idempotency pubsub queue schemas sqlalchemy testing
 """
+OTHER_NAMES = {
+    "ringlog": ["init", "shutdown"],
+    "ringlog.tools.cli": ["main"],
+}
 PROTOCOL_METHODS = """
     __enter__ __exit__ __aenter__ __aexit__ __iter__ __next__ __aiter__ __anext__ __await__
     __len__ __contains__ __getitem__ __call__
@@ -122,7 +118,7 @@ def describe_class(name, cls):
             continue
         member = inspect.getattr_static(cls, key, property())
         if type(member).__name__ == "_Missing":
-            continue  # In 0.8.0, a method of Kafka's clients, which only raises AttributeError.
+            continue  # A method of Kafka's clients, which only raises AttributeError.
         if isinstance(member, classmethod | staticmethod) or inspect.isfunction(member):
             skip = int(inspect.isfunction(member))  # Leave out `self`.
             entries[f"{name}.{key}"] = describe_function(getattr(cls, key), skip)
@@ -296,28 +292,22 @@ SECTIONS = {
 }
 
 
-def main(release):
+def main():
     paths = [f"ringlog.{path}" for path in MODULES.split()]
-    sections = {"ringlog": describe_module("ringlog", ["init", "shutdown"])}
+    sections = {path: describe_module(path, names) for path, names in OTHER_NAMES.items()}
     sections |= {path: describe_module(path, public_names(path)) for path in paths}
     sections["ringlog.testing.plugin"] = {"ringlog_broker": {}, "ringlog_cluster": {}}
     sections |= {section: describe() for section, describe in SECTIONS.items()}
     blocks = []
     for section, entries in sections.items():
-        known = [  # `ringlog.client` also exports what the snapshot of 0.1.0 has in its modules
-            earlier[home]
-            for earlier in (RELEASES[name] for name in RELEASES if numbers(name) < numbers(release))
-            for home in earlier
-            if section in (home, home.rpartition(".")[0], home.rpartition(".aio.")[0])
-        ]
         lines = [
             f'  "{name}": {json.dumps(facts)}'
             for name, facts in entries.items()
-            if all(each.get(name) != facts for each in known) and not name.endswith(" --help")
+            if not name.endswith(" --help")
         ]
         blocks += [f'"{section}": {{\n' + ",\n".join(lines) + "\n}"] * bool(lines)
-    (FOLDER / f"api_{release}.json").write_text("{\n" + ",\n".join(blocks) + "\n}\n")
+    SNAPSHOT.write_text("{\n" + ",\n".join(blocks) + "\n}\n")
 
 
 if __name__ == "__main__":
-    main(sys.argv[1])
+    main()

@@ -16,6 +16,7 @@ from tests.compat import (
     level_8_data,
     level_9_data,
     level_10_data,
+    level_11_data,
     sample_data,
 )
 from tests.fixtures.broker import InProcessBroker
@@ -37,6 +38,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_8_0", [level_8_data]),
         ("0_9_0", [level_9_data]),
         ("0_10_0", [level_10_data]),
+        ("0_11_0", [level_11_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):
