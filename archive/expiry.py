@@ -109,7 +109,7 @@ def _wanted_packs(
 
     A topic's packs are listed in the order of their checkpoints. With a long retention, most lie
     between the expired ones and those that are still current, and the listing jumps over them.
-    Release 0.3.0 did not pad the numbers, so its packs come last, and all of them are listed.
+    Packs whose numbers are not padded come last, and all of them are listed.
     """
     packs = archive.packs()
     unwanted = 0

@@ -14,11 +14,9 @@ A pack whose name has `-page` in it is a page of a long list of spans (`span_tre
 Each object begins with `RLBK`, the format, and a CRC-32C of its key and the rest. In a checkpoint
 the rest is compressed MessagePack. `archive/packs.py` describes the rest of a pack.
 
-Format 2 adds tails. Only a checkpoint that has one is written in it, because release 0.3.0 can
-safely ignore the other fields that it does not know. Format 3 is for a checkpoint with an ACL for
-`purge` or `redrive`, which earlier releases cannot decode. Format 4 is for a catalogue, and for a
-checkpoint that has one: earlier releases would look for its packs in the wrong place. Format 5 is
-for a page, and for a catalogue or a checkpoint that lists one. It needs feature level 7.
+Format 2 adds tails. Only a checkpoint that has one is written in it. Format 3 is for a checkpoint
+with an ACL for `purge` or `redrive`. Format 4 is for a catalogue, and for a checkpoint that has
+one. Format 5 is for a page, and for a catalogue or a checkpoint that lists one.
 """
 
 import struct
@@ -144,13 +142,13 @@ class Copy(msgspec.Struct, frozen=True):
     is_only_copy: bool = False
     """Whether leaders may have deleted local segments because of it."""
     lineage: tuple[Branch, ...] = ()
-    """The latest catalogues that led to it, and itself. Release 0.6.0 drops this and the rest."""
+    """The latest catalogues that led to it, and itself. A stored one may lack this and the rest."""
     fork: int = 0
     """The last of those that was not made from the number before it."""
     placeholders: dict[str, tuple[int, str]] = {}
     """The spans that stand in for those of a lost catalogue, with its number and checksum."""
     earlier_sources: dict[str, tuple[tuple[int, str], ...]] = {}
-    """What those waited for before the store went back again. Release 0.7.0 drops this."""
+    """What those waited for before the store went back again."""
 
     def sources_of(self, span_name: str) -> tuple[tuple[int, str], ...]:
         """Return the lost catalogues that can each fill a placeholder, the newest first."""
@@ -245,7 +243,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
     problems: tuple[str, ...] = ()
     """Why some parts are older than `time_ms`, or missing."""
     writer: str = ""
-    """The id of the controller that wrote it. Empty if that ran release 0.3.0."""
+    """The id of the controller that wrote it. Empty in the first checkpoints of format 1."""
     interval_ms: int = 0
     earlier: int | None = None
     """The last checkpoint with a topic that its successor lacks, 0 if none, or None if unknown.
@@ -255,13 +253,11 @@ class Checkpoint(msgspec.Struct, frozen=True):
     is_of_standby: bool = False
     """A mirror copies each partition on its own, so a standby can have part of a transaction."""
     has_spare: bool = False
-    """Whether its writer stores a second copy of it. Releases up to 0.4.0 do not."""
+    """Whether its writer stores a second copy of it."""
     skew_ms: int = 0
     """How far `time_ms` is ahead of `steady_ms`."""
     rising_from: int = 0
     """The first checkpoint since the clock last went back. `time_ms` rises from that one on."""
-    is_upgraded: bool = True
-    """Whether release 0.6.0 or earlier wrote it, or a checkpoint before it."""
 
     @property
     def steady_ms(self) -> int:

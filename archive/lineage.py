@@ -27,17 +27,17 @@ def checksum_of(copy: Copy) -> str:
 
 
 def is_named(copy: Copy, number: int, checksum: str) -> bool:
-    """Return True for this very catalogue. Release 0.6.0 names it without a checksum."""
+    """Return True for this very catalogue. A stored reference may lack the checksum."""
     return copy.catalogue == number and checksum in {"", checksum_of(copy)}
 
 
 def branches_of(copy: Copy) -> tuple[Branch, ...]:
-    """Return a catalogue's lineage. In release 0.6.0, each continued the number before it."""
+    """Return a catalogue's lineage. One that stores none continues the number before it."""
     return copy.lineage or (Branch("", copy.generation, 0, copy.catalogue),)
 
 
 def writer_of(copy: Copy) -> str:
-    """Return the id of a catalogue's writer, or "" for release 0.6.0."""
+    """Return the id of a catalogue's writer, or "" if it stores no lineage."""
     return branches_of(copy)[-1].writer
 
 

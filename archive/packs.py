@@ -9,8 +9,7 @@ After the header that every object has (`archive/formats.py`), a pack holds:
     u32, u16  the size of the index, and its version
 
 Version 1 of the index has only the first three fields of an extent, and ends the pack after the
-batches. Version 2 makes each extent readable alone. Releases 0.3.0 and 0.4.0 ignore the further
-fields and all that follows the batches, so the object's format stays 1 and needs no feature level.
+batches. Version 2 makes each extent readable alone. The object's format is 1 with both.
 """
 
 import re

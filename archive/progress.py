@@ -25,14 +25,10 @@ def _below(ranges: list[int], end: int) -> list[int]:
     return [*kept, end] if len(kept) % 2 else kept
 
 
-def rows_to_import(row: GroupProgress, *, all_ranges: bool) -> list[GroupProgress]:
-    """Split a row into some that each fit in a request.
-
-    Without `all_ranges`, keep only the first ranges. That is for brokers without the feature
-    `ALL_ACKED_RANGES`, on which each row would replace the one before it.
-    """
+def rows_to_import(row: GroupProgress) -> list[GroupProgress]:
+    """Split a row into some that each fit in a request."""
     first = replace(row, later_settled=None)
-    if not (row.later_settled and all_ranges):
+    if not row.later_settled:
         return [first]
     ranges = row.settled + row.later_settled
     rows = []

@@ -1,8 +1,7 @@
 """Adds the users and ACLs of a checkpoint to the target of a restore.
 
-Brokers before 0.8.0 let groups read a topic that is being restored. For them, the rules that allow
-reading only closed topics or their groups are *held back* until those topics open. Release 0.7.0
-always did that, so a run that continues one of its restores has such rules to add too.
+The stage mark of an interrupted restore may say that it has *held back* the rules that allow
+reading only closed topics or their groups. A run that continues it adds them as those topics open.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

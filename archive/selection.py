@@ -156,7 +156,7 @@ class Selection:
         self._check_not_older()
         self._search()
         self._check_all_found()
-        for name, one in self.topics.items():  # release 0.6.0 did not do this when it wrote them
+        for name, one in self.topics.items():  # a checkpoint of format 4 may lack this
             self.topics[name] = one._replace(saved=one.saved.with_history_so_far())
         if pattern is not None:
             self.checkpoint = next(iter(self.topics.values())).checkpoint

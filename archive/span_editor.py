@@ -1,7 +1,7 @@
 """Changes a tree of pages (`span_tree.py`), by writing new pages from the change up to the root.
 
 Nothing refers to a new page until a catalogue or a checkpoint has its root. An interrupted change,
-including the first one of a list that release 0.6.0 wrote, therefore leaves only unused objects.
+including the first one of a list without pages (format 4), therefore leaves only unused objects.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence

@@ -164,7 +164,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     is_at_risk: bool = False
     """True if a safeguard is missing: for example, a replica lags or a link is broken."""
     warning_details: tuple[Problem, ...] = ()
-    """The kind and severity of the first `warnings`. Brokers before 0.4.0 send none."""
+    """The kind and severity of the first `warnings`."""
 
     @property
     def problems(self) -> tuple[Problem, ...]:
@@ -255,7 +255,7 @@ class StopCheck(msgspec.Struct, frozen=True):
     obstacles: tuple[str, ...]
     """Why replicated partitions would or might lose their majority. Empty if none would."""
     is_permanent: bool
-    """True if waiting cannot help, because a partition has two replicas or a broker is too old."""
+    """True if waiting cannot help, because a partition has two replicas."""
     unreplicated: int
     """The number of partitions with one replica, which are unavailable while the broker is down."""
 

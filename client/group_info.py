@@ -42,7 +42,7 @@ class GroupListing(msgspec.Struct, frozen=True):
     protocol: str = ""
     """That of its present or last members: `native`, or Kafka's `classic`, `consumer` or `share`.
 
-    It is empty if the group has had no member on this cluster, or the broker is older than 0.8.0.
+    It is empty if the group has had no member on this cluster.
     """
 
     @classmethod
@@ -356,8 +356,8 @@ def _reset(group_id: str, topic: str, offset: str) -> str:
 def for_group(hint: str, group_id: str) -> str:
     """Substitute the group id for the placeholder in a partition leader's hint.
 
-    The leader does not know which group is fetching. The matched text arrives over the wire, also
-    from brokers of release 0.1.0, so it must not be reworded.
+    The leader does not know which group is fetching. The matched text arrives over the wire, so it
+    must not be reworded.
     """
     return _RESET_OF_ANY_GROUP.sub(lambda found: _reset(group_id, found[1], found[2]), hint)
 

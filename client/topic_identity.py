@@ -22,7 +22,7 @@ class QueueIdentity:
         self.epoch = max((promotion.epoch for promotion in self._promotions), default=0)
 
     def matches(self, stored_id: object) -> bool:
-        """Return whether an id is this queue's. ringlog 0.2.0 stored that of the site's copy."""
+        """Return whether an id is this queue's. An old dataset has that of the site's copy."""
         return stored_id in (self.id, self._own_id) or self.is_ancestor(stored_id)
 
     def is_ancestor(self, stored_id: object) -> bool:
@@ -51,6 +51,6 @@ class QueueIdentity:
                 ends += [one.end_of(bucket) for one in later]
             ends.append(ancestor.end_of(bucket))
             epoch = 0  # every promotion of the copy came later
-        if epoch is None:  # stored by ringlog 0.2.0
+        if epoch is None:  # a position that was stored without its epoch
             epoch = self.epoch if stored_id == self._own_id else 0
         return min(ends + [one.end_of(bucket) for one in self._promotions if one.epoch > epoch])

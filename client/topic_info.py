@@ -2,8 +2,8 @@
 
 Values that a broker does not report are -1, 0 or empty.
 
-Brokers send the three replica conditions below over the wire, and the CLI compares them as strings,
-also in release 0.1.0. They must not be reworded.
+Brokers send the three replica conditions below over the wire, and the CLI compares them as strings.
+They must not be reworded.
 """
 
 from collections.abc import Mapping
@@ -35,7 +35,7 @@ class CreatedTopic(msgspec.Struct, frozen=True):
     partitions: int
     """The number of partitions."""
     replication_factor: int = 0
-    """The number of replicas per partition, or 0 if the broker is too old to report it."""
+    """The number of replicas per partition."""
     warnings: tuple[str, ...] = ()
     """Risks of the chosen configuration, such as two replicas or a weak flush policy."""
 
@@ -70,8 +70,7 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     """Why the partition is unavailable, or None."""
     conditions: tuple[str, ...] = ()
     """The condition of each of `replicas` as seen by the leader's broker: `leading`, `following`,
-    or a short description of a problem, such as `not there` (broker down). Empty if the broker
-    is too old to report it.
+    or a short description of a problem, such as `not there` (broker down).
     """
     adding_replicas: tuple[int, ...] = ()
     """The brokers that a reassignment is adding, which are not yet in `replicas` (KIP-455)."""

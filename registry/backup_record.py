@@ -1,6 +1,6 @@
 """What a cluster remembers about its own backup, so that it can recognise the store.
 
-It is stored apart from the topics, where earlier releases ignore it, and so needs no feature level.
+It is stored apart from the topics.
 """
 
 from typing import Final
@@ -30,7 +30,7 @@ class BackupRecord(msgspec.Struct, frozen=True):
     expiry_error: str = ""
     """Why the last attempt to delete expired objects failed."""
     complete_ms: int = 0
-    """The time of the last complete checkpoint. Release 0.4.0 drops this and the fields below."""
+    """The time of the last complete checkpoint. A stored record may lack this and the rest."""
     is_off: bool = False
     """Whether someone has said that the checkpoints have stopped on purpose."""
     damage: tuple[Damage, ...] = ()
@@ -39,10 +39,10 @@ class BackupRecord(msgspec.Struct, frozen=True):
     checked_ms: int = 0
     """When the last pass ended."""
     own_writers: tuple[str, ...] = ()
-    """Like `writers`, but a reset neither empties it nor adds another cluster's. Since 0.7.0."""
+    """Like `writers`, but a reset neither empties it nor adds another cluster's."""
     places: dict[str, str] = {}
-    """Where the controllers' data directories were, by their UUIDs. Since 0.8.0."""
+    """Where the controllers' data directories were, by their UUIDs."""
     may_be_clone: bool = False
     """Whether one of those has been copied since, and nobody has claimed the store."""
     anchor: tuple[int, int] = (0, 0)
-    """The number and time of the last checkpoint whose copies were all read back. Since 0.8.0."""
+    """The number and time of the last checkpoint whose copies were all read back."""

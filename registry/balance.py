@@ -1,7 +1,4 @@
-"""What the balancer must remember about an operator's decisions, and the brokers that result.
-
-Older releases never read this record. While one of them is the controller, nothing is balanced.
-"""
+"""What the balancer must remember about an operator's decisions, and the brokers that result."""
 
 from collections.abc import Collection, Iterable
 from typing import Self
@@ -33,7 +30,7 @@ class Mark(msgspec.Struct, frozen=True):
 
 
 class Balance(msgspec.Struct, frozen=True):
-    """The stored record. A cluster that an older release created has the defaults."""
+    """The stored record. A cluster that stores none has the defaults."""
 
     format: int = 1
     heals_by_default: bool = False

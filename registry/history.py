@@ -54,7 +54,7 @@ class HistoryRecord(msgspec.Struct, frozen=True):
     """The number of the last catalogue that is known to be in the store."""
     rows: tuple[HistoryRow, ...] = ()
     checksum: str = ""
-    """That catalogue's. A controller of release 0.6.0 drops this and the fields below."""
+    """That catalogue's. A stored record may lack this and the fields below."""
     writer: str = ""
     generation: str = ""
 

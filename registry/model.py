@@ -47,7 +47,7 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 MAX_WEIGHT = 100
 
 INTERNAL_PREFIX = "__"
-"""Name prefix of internal topics. Below feature level 3, every name with it is reserved."""
+"""Name prefix of internal topics."""
 
 _INTERNAL_NAME = re.compile(
     r"__(groups|mirror|ringlog.*|consumer_offsets|transaction_state|cluster_metadata)"
@@ -65,7 +65,7 @@ class TopicState(enum.StrEnum):
 
 
 FIRST_FEATURE_LEVEL = 1
-"""The level of release 0.1.0. See `registry.features`."""
+"""The lowest level that stored data can have. See `registry.features`."""
 
 
 class BrokerInfo(msgspec.Struct, frozen=True):
@@ -97,8 +97,8 @@ class BrokerInfo(msgspec.Struct, frozen=True):
     def host(self) -> str:
         """The machine, as named in the address for other brokers. All of loopback is `localhost`.
 
-        It is derived and not registered, because earlier releases ignore a registration with an
-        unknown field. That way it is also known for their brokers.
+        It is derived and not registered, because a broker ignores a registration with a field that
+        it does not know.
         """
         name = (self.peer_endpoint or self.endpoint).rpartition(":")[0].strip("[]").lower()
         return "localhost" if name == "::1" or re.fullmatch(r"127(\.\d+){3}", name) else name

@@ -36,7 +36,7 @@ class PlanKind(enum.StrEnum):
     REPLICATION = "replication"
     """Change the replication factor of one topic, and of those that it owns."""
     ASSIGNMENT = "assignment"
-    """Move partitions to the brokers that a client has chosen. Needs feature level 3."""
+    """Move partitions to the brokers that a client has chosen."""
 
 
 class PlanState(enum.StrEnum):

@@ -295,9 +295,7 @@ def decode(frames: Sequence[Buffer]) -> list[Addressed]:
         raise BadMessage("the message has no frames")
     rest, crc = memoryview(frames[0])[:-_CRC_BYTES], bytes(frames[0][-_CRC_BYTES:])
     if crc != _crc_of(rest, frames[1:]):
-        raise BadMessage(
-            "checksum mismatch: the message was corrupted in transit or comes from an older version"
-        )
+        raise BadMessage("checksum mismatch: the message was corrupted in transit")
     try:
         head = _frames.decode(rest)
         if head.format != FORMAT:

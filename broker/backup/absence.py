@@ -3,8 +3,8 @@
 As controller, it reports that the backup has stopped if the cluster remembers one. It also records
 that someone has turned the backup off.
 
-Under release 0.4.0, removing the setting was the way to end a backup. An upgrade must not make such
-a cluster unhealthy, so it gets only a warning. Its record has no time of a complete checkpoint.
+A record without the time of a complete checkpoint may be that of a backup which was ended by
+removing the setting. Such a cluster gets only a warning.
 """
 
 from functools import partial

@@ -37,7 +37,7 @@ def check_store(record: BackupRecord, numbers: Sequence[int], newest: Checkpoint
         why = f"the store ends at checkpoint {max(numbers)}, but this cluster wrote "
         why += f"checkpoint {record.checkpoint}"
     elif not newest.writer or newest.number < record.checkpoint:
-        return  # a controller of release 0.3.0, which keeps no record, wrote it; or it is corrupt
+        return  # a checkpoint without a writer is in no record; or it is corrupt
     elif newest.writer not in record.writers or newest.number > record.checkpoint + 1:
         why = f"this cluster does not remember writing checkpoint {newest.number}, so a copy of "
         why += "it uses the same store, or its own metadata has been restored"
@@ -57,7 +57,7 @@ def find_anchor(record: BackupRecord, archive: Archive, newest: Checkpoint) -> C
     """
     number, time_ms = record.anchor
     if not number or not newest.writer:
-        return newest  # after a reset, or a controller of an earlier release
+        return newest  # after a reset, or with a record that has no anchor
     try:
         anchor = newest if newest.number == number else archive.checkpoint(number)
         if anchor.time_ms == time_ms:

@@ -4,7 +4,7 @@ A mirror deletes something on the standby only if the primary lacks it and has a
 that was wiped or restored from a backup has no such marks. A mark is stored before the deletion, so
 it means nothing while its subject exists. Groups have their own record in the `__groups` log.
 
-The marks are separated by spaces in one setting, which is only written at feature level 3.
+The marks are separated by spaces in one setting.
 """
 
 from collections.abc import Collection, Iterable

@@ -212,7 +212,7 @@ class SiteGuard:
             return 0, []
         count, texts = self._report or (0, [])
         silent_ms = self._context.runtime.monotonic_ms() - self._reported_ms
-        # A mirror of release 0.2.0 never reports.
+        # A pair that does not copy deletions may never have had a report.
         if silent_ms > MAX_SILENCE_MS and (self._report or site.copies_deletions):
             text = f"no mirror has compared them for {silent_ms // 1000} s; see the mirror's log"
             return count + 1, [text, *texts]

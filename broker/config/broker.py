@@ -18,11 +18,9 @@ Validation also enforces these rules:
 
 import dataclasses
 import re
-from collections.abc import Callable, Mapping
-from functools import partial
+from collections.abc import Mapping
 from typing import Any
 
-from ringlog._defaults import as_default, is_default
 from ringlog.archive.store_url import URL_HINT, parse_store_url
 from ringlog.broker.config.endpoint import (
     Endpoint,
@@ -106,6 +104,9 @@ def _describe_type(kind: type) -> str:
     names = {bool: "true or false", int: "an integer", str: "a string"}
     return names.get(kind, f"of type {kind.__name__}")
 
+
+GROUP_IDLE_MS = 604_800_000
+MIN_GROUP_RETENTION_MS = 60_000
 
 KIB = 1 << 10
 MIB = 1 << 20
@@ -540,9 +541,8 @@ class BrokerConfig:
     )
     auto_raise_feature_level: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
-        "Let a backlog of dead letters raise the feature level to 3, so that they are copied in "
-        "batches, and a long backup raise it to 7, so that its lists are stored in pages. "
-        "Needed only after an upgrade, where it rules out a rollback.",
+        "After an upgrade, let the brokers begin to store the new release's formats by themselves, "
+        "which rules out a rollback. Otherwise only a request that needs such a format does that.",
     )
     default_partitions: int = setting(
         1, "Number of partitions of an automatically created topic.", limits=(1, 10_000)
@@ -581,11 +581,10 @@ class BrokerConfig:
         limits=(10, 86_400_000),
     )
     group_offsets_retention_ms: int = setting(
-        as_default(604_800_000),
-        "Time without members after which a consumer group is idle. If you set it, even to the "
-        "default, idle groups are deleted within 10 minutes. Otherwise they "
-        "[keep their offsets](groups.md#idle-groups).",
-        limits=(60_000, 2**53),
+        0,
+        "Delete a consumer group within 10 minutes once it has had no members for this long. At "
+        "least 60000. With 0, idle groups [keep their offsets](groups.md#idle-groups).",
+        limits=(0, 2**53),
     )
     max_open_files: int = setting(
         512, "Maximum number of log files to keep open at the same time.", limits=(16, 1_000_000)
@@ -634,12 +633,6 @@ class BrokerConfig:
         limits=(100, 600_000),
     )
 
-    def __reduce__(self) -> tuple[Callable[[], "BrokerConfig"], tuple[()]]:
-        """Leave marked defaults out of a pickle, where they would turn into given values."""
-        values = {field.name: getattr(self, field.name) for field in dataclasses.fields(self)}
-        given = {name: value for name, value in values.items() if not is_default(value)}
-        return partial(type(self), **given), ()
-
     def __post_init__(self) -> None:
         """Validate each setting and the rules between settings, or raise ConfigError."""
         for field in dataclasses.fields(self):
@@ -652,6 +645,11 @@ class BrokerConfig:
             raise ConfigError(
                 f"journal_bytes = {self.journal_bytes} is too small",
                 hint=f"use at least {MIN_JOURNAL_BYTES}, or 0 to turn the journal off",
+            )
+        if 0 < self.group_offsets_retention_ms < MIN_GROUP_RETENTION_MS:
+            raise ConfigError(
+                f"group_offsets_retention_ms = {self.group_offsets_retention_ms} is too short",
+                hint=f"use at least {MIN_GROUP_RETENTION_MS}, or 0 to keep the offsets",
             )
         self._check_listener()
         self._check_cluster()
@@ -686,7 +684,12 @@ class BrokerConfig:
     @property
     def deletes_idle_groups(self) -> bool:
         """Whether `group_offsets_retention_ms` was set."""
-        return not is_default(self.group_offsets_retention_ms)
+        return self.group_offsets_retention_ms > 0
+
+    @property
+    def group_idle_ms(self) -> int:
+        """The time without members after which a consumer group is idle."""
+        return self.group_offsets_retention_ms or GROUP_IDLE_MS
 
     @property
     def is_secured(self) -> bool:

@@ -6,7 +6,7 @@ table, which has a row for each of Kafka's topic settings. `flush.policy`, `flus
 
 - Only settings that `parse_settings` accepts are written to the registry, so an existing topic can
   always be opened. `normalize` first converts what users type (`7d`, `1GiB`) to plain numbers,
-  which brokers of every release can read.
+  which are stored.
 - `storage=memory` and the flush policies that acknowledge before flushing require replication
   factor 1. Under Raft, a power loss could otherwise overwrite committed records.
 - The broker stores the internal key `DEAD_LETTER_OF` among the settings of the dead-letter topics

@@ -1,6 +1,6 @@
 """Packs and deletes the idle groups of one coordinator.
 
-A group is *idle* once it has had no members for `group_offsets_retention_ms`. If an operator has
+A group is *idle* once it has had no members for `BrokerConfig.group_idle_ms`. If an operator has
 set that time, an idle group is deleted. Otherwise it stays while one of its topics exists. The
 broker does not know a consumer's `auto_offset_reset`, so even if a topic is empty today, a group
 that started afresh could skip the records that arrive before it returns.

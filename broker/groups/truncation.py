@@ -8,8 +8,7 @@ Each ledger stores the leader epoch that its offsets refer to.
   delivered or at its first acknowledgement or commit. No attempt is charged.
 - The offsets that a member claims to have read can cost it the partition, but never move the
   group's offsets.
-- Nothing is rewound if an epoch is unknown because an older broker version leads the partition or
-  coordinated the group.
+- Nothing is rewound if an epoch is unknown, because the group log has commands without one.
 - A ledger that no member reads is checked when it is queried or when its dead letters fail. A
   dead-letter copy that began before a rewind cannot finish a record after it.
 """

@@ -32,6 +32,7 @@ from ringlog.client.protocol.messages import (
     VersionsResponse,
 )
 from ringlog.client.protocol.mirror import SiteRole
+from ringlog.client.protocol.releases import check_release
 from ringlog.storage import portable
 from ringlog.storage.types import ProducerId
 
@@ -71,11 +72,12 @@ def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
     ]
 
     def handle(
-        request: VersionsRequest,  # noqa: ARG001  the response does not depend on it
+        request: VersionsRequest,
         frames: list[memoryview],  # noqa: ARG001  the request has no payload
         reply: Reply,
         now_ms: int,
     ) -> None:
+        check_release(request.client_version, "client")
         site = site_in(context.registry.view())
         reply.send(
             VersionsResponse(

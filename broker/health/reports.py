@@ -1,8 +1,8 @@
 """Gossips the problems that only one broker can see, so that every broker can list them.
 
-Like a disk report, each problem is a replica state under the reserved topic UUID. Older brokers
-drop the field that holds it, so the digest must not cover that field. The state's epoch holds a
-checksum of the problem instead, which makes the digest change with it.
+Like a disk report, each problem is a replica state under the reserved topic UUID. The digest does
+not cover the field that holds it. The state's epoch holds a checksum of the problem instead, which
+makes the digest change with it.
 """
 
 import zlib

@@ -11,9 +11,8 @@ A heartbeat also says how late the broker's recent heartbeats were, which shows 
 iteration of its event loop takes. A message and its answer need several iterations, so the Raft
 timeouts between two connected brokers grow with that delay. An election would only add to the load.
 
-On the wire, it is a Raft heartbeat for a partition that cannot exist. An older broker drops it and
-sends none itself, so its groups never sleep. The delay is in the field `round`, which releases
-before 0.8.0 ignore and leave at 0.
+On the wire, it is a Raft heartbeat for a partition that cannot exist. The delay is in the field
+`round`.
 """
 
 import math

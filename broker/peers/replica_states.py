@@ -139,7 +139,7 @@ def state_hash(state: ReplicaState) -> int:
 
     To keep releases compatible, a new field must stay out of the hash while it has its default
     value. The size is never hashed, because the next update replaces a lost one. Nor are `lagging`
-    and `problem`, which older brokers drop. A gap in the message numbers reveals their loss.
+    and `problem`. A gap in the message numbers reveals their loss.
     """
     error = state.error
     summary = None if error is None else (error.code, error.cause, error.hint)

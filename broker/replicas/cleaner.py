@@ -7,8 +7,8 @@ followers. Every replica then rewrites its own segments.
 - A pass runs on a worker in short slices, with pauses that keep its reads within
   `bytes_per_second`. The reactor only swaps finished segments into the log.
 - Damage is handled as if a fetch had found it. A pass that fails is retried at the next check.
-- A log that has compacted one-group copies gets one pass when it is opened, in case release 0.2.0
-  has removed their originals.
+- A log that has compacted one-group copies gets one pass when it is opened, in case a compaction
+  at feature level 2 has removed their originals.
 - If a topic is no longer compacted, a partition with one replica stops at once. Other partitions
   finish what the leader has decided, because their replicas must remove the same records.
 """

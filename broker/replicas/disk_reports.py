@@ -10,7 +10,7 @@ any other. It stays valid until the broker replaces it or gossip forgets the bro
   true value. Small changes therefore do not cause new reports.
 - A second report carries an error while there is no space even for consumer group logs.
 - A third exists only while the disk is slow or the broker is withdrawn (`health.stall_rules`). Its
-  epoch holds the longest recent wait. It has no error, so brokers up to 0.5.0 ignore it.
+  epoch holds the longest recent wait. It has no error.
 """
 
 from collections.abc import Collection, Mapping

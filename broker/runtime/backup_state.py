@@ -110,7 +110,7 @@ class BackupState:
         self.absence = ""
         """On a controller without a store, the problem if the cluster has had a backup."""
         self.may_be_off = False
-        """Whether the backup that is absent may have been ended under release 0.4.0."""
+        """Whether the backup that is absent may have been ended. See `broker.backup.absence`."""
         self.wants_off = False
         self.is_off = False
         """Whether a controller without a store knows that the cluster expects no backup."""

@@ -43,8 +43,8 @@ def may_use_transactional_id(
 ) -> bool:
     """Return True if a user with the rules `own` may write or describe a transactional id.
 
-    Release 0.3.0 had no rules for these ids, and asked for the right to read the group of the same
-    name. So that its producers keep working, that right still counts, with two exceptions: for a
+    ACLs stored at feature level 3 have no rules for these ids, and grant an id by the right to read
+    the group of the same name. That right therefore counts, with two exceptions: for a
     user who may write nothing, and for an id that a rule has given to someone by name or prefix.
     """
     need = (operation, Resource.TRANSACTIONAL_ID, name)

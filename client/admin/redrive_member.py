@@ -57,7 +57,7 @@ JOIN_WAIT_MS = 200
 MAX_WAIT_MS = 5_000
 CLIENT_ID = "ringlog-redrive"
 LARGE_BLOCKS = "-large"
-"""Ends a generation in which no release before 0.8.0 has left a batch in doubt."""
+"""Ends a generation in which no batch of a small block (`OLD_BLOCK`) is in doubt."""
 
 
 class PartitionCheckpoint(msgspec.Struct, frozen=True):
@@ -164,12 +164,8 @@ class RedriveMember:
             return (yield from self.join(self._starts))
         return None
 
-    def ack(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[bool]:
-        """Ack `offsets` as redriven, and report that offsets below `handed_end` may be sent.
-
-        Returns:
-            True if the partition has reached the limit on unacked ranges of a broker before 0.8.0.
-        """
+    def ack(self, number: int, offsets: Sequence[int], handed_end: int) -> Steps[None]:
+        """Ack `offsets` as redriven, and report that offsets below `handed_end` may be sent."""
         row = SettlePartition(
             self._dlq.topic_uuid, number, ranges_of(offsets), [], handed_end=handed_end
         )
@@ -181,10 +177,9 @@ class RedriveMember:
         (result,) = response.expect(SettleResponse).results
         if result.error is not None:
             raise error_from(result.error)
-        return result.is_full
 
     def has_old_generation(self, number: int) -> bool:
-        """Return True if a release before 0.8.0 began a partition's generation."""
+        """Return True if a partition's generation began with small blocks (`OLD_BLOCK`)."""
         return not self.generations[number].endswith(LARGE_BLOCKS)
 
     def renew_generation(self, number: int) -> Steps[None]:

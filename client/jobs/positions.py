@@ -22,7 +22,7 @@ _SETTINGS = {"cleanup.policy": "compact", "segment.bytes": 1 << 20}
 
 
 class FileState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What `produce --job` knows of a file. Release 0.6.0 ignores it, and stores none."""
+    """What `produce --job` knows of a file. A position stored at level 6 has none."""
 
     version: Literal[1] = 1
     name: str
@@ -48,7 +48,7 @@ class FileState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_waiting: bool = False
     """Whether a last row without a line ending was held back."""
     was_open: bool = False
-    """Whether it is a delivery that was still being written. Releases before 0.9.0 ignore this."""
+    """Whether it is a delivery that was still being written."""
     is_replaced: bool = False
     """Whether it is gone, and another file has its name."""
 
@@ -86,7 +86,7 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def file_state(part: str, position: Position) -> FileState:
-    """Return `position.file`, or as much of it as release 0.6.0 stored."""
+    """Return `position.file`, or as much of it as a position without that field has."""
     if position.file is not None:
         return position.file
     _, modified_ns, _, inode = map(int, (position.stamp or "0:0:0:0").split(":"))

@@ -34,7 +34,6 @@ class AlterUserRequest(Message):
     """Whether earlier passwords stay valid. None removes them only if `scram` is given."""
     only: list[str] | None = None
     """Change only these SCRAM mechanisms and fields of `quota`, and add the user if it is missing.
-    Brokers before 0.3.0 ignore this.
     """
 
 
@@ -96,7 +95,7 @@ class DescribeAccessResponse(Message):
     error: str = ""
     """Why the stored users and ACLs cannot be read. Until they can, all users are refused."""
     salts: dict[str, tuple[bytes, Int64]] | None = None
-    """A password's salt and iterations, by mechanism. None from brokers before release 0.3.0."""
+    """A password's salt and iterations, by mechanism."""
 
 
 class CheckPasswordRequest(Message):

@@ -119,14 +119,14 @@ class BackupStatus(Message):
     damaged: tuple[str, ...] = ()
     """Those of `problems` that are about damaged objects of the checkpoint."""
     checked_ms: Int64 | None = None
-    """When the controller last finished reading the backup back. None from release 0.4.0."""
+    """When the controller last finished reading the backup back."""
     is_off: bool = False
     """Whether the controller has no store, and the cluster expects no backup."""
     is_done: bool | None = None
-    """Whether a complete checkpoint began after `wanted_ms` was first sent. None before 0.6.0."""
+    """Whether a complete checkpoint began after `wanted_ms` was first sent."""
     losses: tuple[HistoryLoss, ...] = ()
     """What tiered topics have lost. Each is also among `damaged`."""
     foreign: tuple[tuple[Int64, Int64], ...] = ()
     """The number and time of the last checkpoints, if this cluster did not write them."""
     is_shared: bool | None = None
-    """Whether nothing expires, because another cluster may need the store. None before 0.8.0."""
+    """Whether nothing expires, because another cluster may need the store."""

@@ -107,7 +107,7 @@ class AlterGroupRequest(Message):
     group_id: str
     settings: GroupSettings
     create: bool = False
-    """Create the group if it does not exist. Brokers before 0.3.0 ignore this."""
+    """Create the group if it does not exist."""
     share_from_start: bool | None = None
     """Whether Kafka's share consumers start at the earliest offset. None leaves it unchanged."""
 
@@ -136,7 +136,7 @@ class DeleteGroupRequest(Message):
 
 
 class ForgetTopicRequest(Message):
-    """Delete a group's progress in a topic that none of its members reads. Since 0.9.0."""
+    """Delete a group's progress in a topic that none of its members reads."""
 
     group_id: str
     topic: str
@@ -150,6 +150,6 @@ class RedriveRequest(Message):
     dead_letter_topic: str
     dead_letter_uuid: bytes
     offsets: list[Int64]
-    """Up to 2,048 offsets in the dead-letter topic (64 before 0.8.0). The copies form one batch."""
+    """Up to 2,048 offsets in the dead-letter topic. The copies form one batch."""
     generation: str
     """A request with the same offsets and generation is a retry."""

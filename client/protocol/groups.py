@@ -99,7 +99,7 @@ class PrepareGroupRequest(Message):
     """Whether `group_id` is a transactional id, whose producer needs only `__groups`."""
     copy_of: str | None = None
     """Create `dead_letter_topic` for copies of this topic's dead letters. The topic need not exist,
-    and "" stands for an unknown one. Needs `alter` on the cluster, and a broker of 0.6.0.
+    and "" stands for an unknown one. Needs `alter` on the cluster.
     """
     copy_partitions: Int64 = 0
 
@@ -315,8 +315,6 @@ class SettleRequest(Message):
     """The number of records that the member processes concurrently."""
     is_closing: bool = False
     """A Kafka share consumer closes its session, so the records that it returns count as delivered.
-
-    Brokers before 0.5.0 ignore this.
     """
     purpose: str = ""
     """For the audit log: what the client has done with these dead letters, and their topic."""
@@ -344,7 +342,7 @@ class SettleResponse(Message):
 
     results: list[SettleResult]
     lock_ms: Int64 = 0
-    """As in `AcquireResponse`. Brokers before 0.5.0 send none, and renew no locks."""
+    """As in `AcquireResponse`."""
 
 
 class HeldRanges(Message):

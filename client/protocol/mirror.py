@@ -76,9 +76,9 @@ class Site(msgspec.Struct, frozen=True):
     may_take_over: bool = False
     """On a standby: the primary needs leases, so an automatic failover is safe."""
     copies_deletions: bool = False
-    """Whether the primary records deletions and the mirror repeats them. Needs feature level 3."""
+    """Whether the primary records deletions and the mirror repeats them."""
     copies_access: bool = False
-    """Whether the mirror copies users, ACLs and quotas. Needs feature level 3."""
+    """Whether the mirror copies users, ACLs and quotas."""
     mirror_users: tuple[str, ...] = ()
     """The users that mirrors connect as. They are neither copied nor compared."""
 
@@ -267,7 +267,7 @@ class MirrorPartition(Message):
     """The source's high watermark, or -1."""
     frame: Int64
     local: LocalSource | None = None
-    """Takes the place of `frame`. A broker that supports only feature level 2 ignores it."""
+    """Takes the place of `frame`."""
     frame_count: Int64 = 1
     """The number of frames, from `frame` on, into which the batches are cut. Needs level 3."""
 
@@ -320,20 +320,19 @@ class GroupProgress(Message):
     share_from_start: bool | None = None
     """As in `AlterGroupRequest`."""
     later_settled: list[Int64] | None = None
-    """In an export or a checkpoint, the other ranges. None from releases before 0.9.0.
+    """In an export or a checkpoint, the other ranges. None in a checkpoint from below level 9.
 
-    They have their own field because those releases send each row in one request, which would
-    become too large.
+    They have their own field because a row with all ranges may be too large for one request.
     """
     window: tuple[Int64, Int64] | None = None
     """In an import, makes this one of several rows for its partition, which may come in any order.
 
-    `settled` then replaces only the ranges between these offsets. Since 0.9.0.
+    `settled` then replaces only the ranges between these offsets.
     """
 
     @property
     def may_be_cut(self) -> bool:
-        """Whether an earlier release may have dropped some of its ranges."""
+        """Whether it is from a checkpoint that may have only the first of its ranges."""
         return self.later_settled is None and len(self.settled) >= MAX_SETTLED
 
 
@@ -344,7 +343,7 @@ class ExportGroupsRequest(Message):
     group_ids: list[str] | None = None
     """The groups to export, or None for all."""
     all_topics: bool = False
-    """Include the topics that are not mirrored. Needs feature level 3."""
+    """Include the topics that are not mirrored."""
 
 
 class ExportGroupsResponse(Message):
@@ -374,7 +373,7 @@ class ImportGroupsRequest(Message):
     A group that is left with nothing is deleted.
     """
     only_checks: bool = False
-    """With site version 0, store nothing. Brokers before 0.8.0 ignore this."""
+    """With site version 0, store nothing."""
 
 
 class ExportAccessRequest(Message):

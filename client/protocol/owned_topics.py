@@ -57,7 +57,7 @@ class Kind(NamedTuple):
     is_listed: bool = True
     """Whether a request for all topics returns it. `Admin.list_topics` returns every kind.
 
-    Kafka's clients and those of earlier releases match their patterns against that response, so
+    Kafka's clients match their patterns against that response, so
     this is the only way to keep a topic from them.
     """
     matches_patterns: bool = True

@@ -23,7 +23,7 @@ PARTITION = "ringlog.partition"
 """The delivered record's partition. The default depends on the CRC-32 of its key, or of the id.
 
 The last header of this name is a number. An earlier one may name a built-in partitioner, which then
-places the key at delivery instead. Release 0.3.0 reads only the number, and removes both headers.
+places the key at delivery instead.
 """
 ID = "ringlog.schedule_id"
 """Added to the delivered record."""

@@ -1,7 +1,7 @@
 """Decide which pandas columns of Python objects are converted by Arrow.
 
 Arrow and the JSON writer differ in the order of fields, and in how they spell decimals, durations
-and zones. Release 0.5.0 used Arrow for all columns, and a key with other bytes would move to
+and zones. Stored keys have Arrow's spelling, and a key with other bytes would move to
 another partition.
 """
 # ruff: noqa: ANN401  pandas is optional, and is never imported here

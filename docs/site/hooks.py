@@ -21,7 +21,6 @@ CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MU
 API_POINTER = re.compile(r"(`ringlog\.[\w.]+`) on the site that `tools/docs` serves")
 RESULT_ROW = re.compile(r"^\| `([\w.]+)` \| (`.*`) \|$", re.MULTILINE)
 RESULTS_HEADING = "\n## Result types\n"
-MOVED = {"ringlog.client.fetcher": "ringlog.client.fetch.fetcher"}  # public path -> source
 TABLE_CELL = re.compile(r"<td\b.*?</td>")
 SEARCH_BOOSTS = {"guides": 2, "operations": 2, "api": 0.2, "internals": 0.3, "repository": 0.1}
 
@@ -72,7 +71,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     text, heading, table = markdown.partition(RESULTS_HEADING)
     table = table[table.find("\n<!--") :]  # the links replace the sentence that points to the site
     for module, name in _result_types(markdown):
-        table = table.replace(f"`{name}`", f"[`{name}`][{MOVED.get(module, module)}.{name}]")
+        table = table.replace(f"`{name}`", f"[`{name}`][{module}.{name}]")
     return API_POINTER.sub(r"[\1][]", text) + heading + table
 
 
@@ -112,7 +111,7 @@ def _results_page() -> str:
         for module, name in _result_types(page.read_text()):
             if module != "ringlog.client":
                 options = f"{{show_root_heading: true, heading: {name}}}"
-                entries.append(f"::: {MOVED.get(module, module)}.{name}\n    options: {options}\n")
+                entries.append(f"::: {module}.{name}\n    options: {options}\n")
                 entries.append(f"Import `{name}` from `{module}`.\n")
     return "\n".join(entries)
 

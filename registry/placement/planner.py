@@ -261,7 +261,7 @@ def make_spread_plan(
 ) -> Plan:
     """Plan the moves that separate replicas which share a rack or a host. Raises PlanRefused.
 
-    It is stored as an assignment plan, which earlier releases can read and carry out.
+    It is stored as an assignment plan.
     """
     layout = Layout(state, brokers)
     if absent := sorted(layout.load.keys() - {one.broker_id for one in brokers}):

@@ -47,7 +47,7 @@ class Objection(msgspec.Struct, frozen=True):
     version: znodes.Count
     stamp: znodes.Stamp
     registration: str = ""
-    """The data of the broker's `brokers/ids` znode. Releases up to 0.6.0 omit and ignore it."""
+    """The data of the broker's `brokers/ids` znode. A stored objection may lack it."""
 
     def broker(self, cached: Sequence[BrokerInfo]) -> BrokerInfo:
         """Return the broker's registration. Without a readable one, prefer its cached one."""

@@ -26,7 +26,7 @@ from ringlog.registry.zookeeper.znodes import (
 KEPT_PLANS: Final = 16
 
 REPLICATION_FORMAT: Final = 4
-"""Format of `replication` plans, which release 0.1.0 skips. Other plans keep the common format."""
+"""Format of `replication` plans. Other plans keep the common format."""
 
 _PLAN_ID_CHARACTERS: Final = frozenset("0123456789abcdef")
 

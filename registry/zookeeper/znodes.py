@@ -200,10 +200,10 @@ class _Broker(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     weight: Annotated[int, Meta(ge=1, le=1_000_000)]
     software_version: ShortText
     kafka_endpoint: ShortText = ""
-    """Left out when empty, because release 0.1.0 cannot read a znode that has this field."""
+    """Left out when empty."""
     external_endpoint: ShortText = ""
     kafka_external_endpoint: ShortText = ""
-    """Both are left out when empty, because they need feature level 4."""
+    """Both are left out when empty."""
 
 
 class _Moving(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -232,7 +232,7 @@ class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     directories: Annotated[tuple[DirectoryId, ...], Meta(max_length=100_000)] = ()
     moving: Annotated[dict[BrokerId, _Moving], Meta(max_length=100_000)] = {}  # by partition number
     history: HistoryRecord | msgspec.UnsetType = msgspec.UNSET
-    """Left out unless the topic is tiered, because it needs feature level 6."""
+    """Left out unless the topic is tiered."""
 
 
 class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

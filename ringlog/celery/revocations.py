@@ -69,7 +69,7 @@ class Revocations:
             return False
         sent_ms = timestamp_ms
         if headers.get("eta"):
-            # Publishers before 0.5.0 add no time, so their task may be the one that was revoked.
+            # A stored task without a time may be the one that was revoked.
             sent_ms = message["properties"].get(SENT_PROPERTY, 0)
         return sent_ms <= int(revoked_ms) + _later_tasks_ms()
 

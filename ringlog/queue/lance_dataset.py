@@ -139,7 +139,7 @@ class Dataset:
 
 
 def _noted_offsets(dataset: lance.LanceDataset) -> dict[int, int]:
-    """Return the offsets that the last commit noted. Other programs and ringlog 0.2.0 note none."""
+    """Return the offsets that the last commit noted. A commit may note none."""
     commit = dataset.read_transaction(dataset.version)
     properties = (commit and commit.transaction_properties) or {}
     return dict(json.loads(properties.get(_NEXT_OFFSETS, "[]")))
@@ -152,7 +152,7 @@ def _scan_offsets(dataset: lance.LanceDataset) -> dict[int, int]:
 
 
 def _schema_for_extras(dataset: lance.LanceDataset) -> pa.Schema:
-    """Return the dataset's schema, widened for the values that ringlog 0.2.0 left in `_extra`."""
+    """Return the dataset's schema, widened for the values that an old dataset has in `_extra`."""
     schema = dataset.schema
     if not _noted_offsets(dataset):
         for batch in dataset.to_batches(columns=["_extra"], filter="_extra IS NOT NULL"):

@@ -19,7 +19,7 @@ _ALSO_FITS = {
     "bytes": ("fixed",),
     "string": ("uuid", "decimal", *TIMES),
     "uuid": ("string",),
-    "enum": ("string",),  # as release 0.3.0 derived it
+    "enum": ("string",),  # a stored schema may have a string in its place
     "timestamp-micros": tuple(TIMESTAMPS),
 }
 """For a derived kind, the others that the same Python type stands for."""
@@ -62,7 +62,7 @@ def _counterpart(branch: Node, old: Node, new: Node) -> Node | None:
 
 
 def _is_union_as_json(old: Node, new: Node) -> bool:
-    """Release 0.3.0 wrote a union with tagged structs as JSON text."""
+    """A stored schema may have JSON text in the place of a union with tagged structs."""
     has_records = isinstance(new, list) and any(one["type"] == "record" for one in new)
     return has_records and isinstance(old, dict) and kind_of(old) == JSON_TYPE
 

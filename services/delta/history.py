@@ -51,7 +51,7 @@ def origin_of(newest: int, read: Callable[[int], Actions | None]) -> Origin:
 def position_in(actions: Actions) -> dict[str, int]:
     """Return the whole position in an export's commit.
 
-    It is empty for a commit of 0.6.0, which has only the offsets that changed, and no time.
+    It is empty for a commit in the first format, which has only the changed offsets, and no time.
     """
     transactions = [one["txn"] for one in actions if "txn" in one]
     return {one["appId"]: one["version"] for one in transactions if one.get("lastUpdated")}

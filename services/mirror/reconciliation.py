@@ -118,7 +118,7 @@ class Reconciler:
         texts += [text for subject, text in problems if isinstance(subject, str | tuple)]
         version = sites.there.record.version
         request = ReportDifferencesRequest(version, len(texts), texts[:MAX_REPORTED])
-        requests = [(AtBroker(one), request) for one in sites.there.able_ids]
+        requests = [(AtBroker(one), request) for one in sites.there.broker_ids]
         # A broker that misses the reports says so by itself.
         sites.target.client.call_all(requests, timeout_ms=SURVEY_TIMEOUT_MS, retry=False)
 

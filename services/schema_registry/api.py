@@ -204,7 +204,7 @@ def _schemas(call: Call) -> list[dict[str, Any]]:
 def _same_id(call: Call, parsed: Result, ids: Sequence[int]) -> int | None:
     """Return the first of these ids whose schema means the same, preferring the same spelling.
 
-    Release 0.3.0 and other registries may have given several spellings their own ids.
+    Stored or imported schemas may have several spellings with their own ids.
     """
     stored = call.state.schemas
     for one in ids:

@@ -57,7 +57,7 @@ class Result(msgspec.Struct, frozen=True):
     digest: bytes = b""
     """Equal for all spellings of a schema."""
     spelling_digest: bytes = b""
-    """The digest that release 0.3.0 stored for this spelling."""
+    """The digest of this spelling, by which a stored schema may be identified."""
 
 
 class NotChecked(Exception):

@@ -59,7 +59,7 @@ def compiled(text: str, imports: Imports) -> list[FileDescriptorProto]:
 
 
 def identities(text: str, imports: Imports) -> tuple[bytes, bytes]:
-    """Return a schema's normal form, and the form by which release 0.3.0 identified it."""
+    """Return a schema's normal form, and the form by which a stored schema may be identified."""
     normal = compiled(text, imports)[-1]
     spelled = _without_names(_decoded(text) or normal)
     public = [normal.dependency[index] for index in normal.public_dependency]

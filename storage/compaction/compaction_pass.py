@@ -11,8 +11,8 @@ that replaying the compacted log still detects duplicates. Batches of forgotten 
 their producer id, because a replay would otherwise bring back an outdated sequence number.
 
 A one-group copy (see `storage.records.one_group`) replaces no record, because other groups skip it.
-If its original is gone, as after a compaction by release 0.2.0, the copy loses its producer id and
-epoch. That makes it an ordinary record, which every group receives.
+If its original is gone, as after a compaction at feature level 2, the copy loses its producer id
+and epoch. That makes it an ordinary record, which every group receives.
 
 The pass reads and writes the committed view, so an aborted value replaces nothing. Markers stay
 until they are below the horizon, like tombstones, because a replica that has not compacted their
@@ -380,7 +380,7 @@ class CompactionPass:
 def has_compacted_copies(log: PartitionLog) -> bool:
     """Return True if the compacted part of the log may have one-group copies without originals.
 
-    Release 0.2.0 left them only for remembered producers, because it dropped the others' epochs.
+    A compaction at feature level 2 left them only for remembered producers.
     """
     clean = log.compaction.clean
     rows = log.producers.snapshot().expanded().producers if clean and log.knows_producers else ()

@@ -49,7 +49,7 @@ class JournalMark(NamedTuple):
     first_needed: int
     """The number of the oldest frame whose batches may be missing from their segments."""
     written_end: int
-    """All frames before this one were durable. 0 if release 0.4.0 wrote the journal."""
+    """All frames before this one were durable. 0 in a journal that stores no end."""
     is_copy: bool
     """Whether the mark was written to another file, so that this data directory is a copy."""
 

@@ -14,8 +14,8 @@ A frame's CRC is seeded with its position, and covers everything from the number
 - The journal id is random and never leaves the broker, so a record cannot pose as a frame.
 - Each frame repeats the table of the one before, which says what a damaged frame held.
 - Free pages hold `FILLER`, so that zeros in the place of a frame are damage.
-- The last page may add the number of the oldest frame that is needed. Release 0.4.0 ignores that
-  and the filler, and wrote neither.
+- The last page may add the number of the oldest frame that is needed. A journal of feature
+  level 4 has neither that nor the filler.
 """
 
 import struct

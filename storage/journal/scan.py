@@ -222,7 +222,7 @@ class _NeededFrames:
     def _lost_end(self, scan: JournalScan) -> str:
         """Describe why the newest readable frame is not the true end, or return ""."""
         end = self._newest + 1
-        if not self._mark.written_end:  # release 0.4.0 left its free pages blank
+        if not self._mark.written_end:  # such a journal's free pages are blank
             is_wiped = scan.damaged_headers and not self._frames
             return "a header is damaged and no frame is left" if is_wiped else ""
         if self._is_older_than_mark() and not self._mark.is_copy:

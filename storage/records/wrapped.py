@@ -1,7 +1,7 @@
 """Wrapped records: a record that is stored, compressed, as the value of another.
 
 A dead letter is wrapped if its added headers would take it past a limit of the batch format. The
-wrapper's last header is `WRAPPED_HEADER`, so release 0.2.0 does not mistake it for the original.
+wrapper's last header is `WRAPPED_HEADER`, which tells it from the original.
 """
 
 from typing import Final

@@ -8,8 +8,7 @@ always a batch boundary. The log start is at or above the base and may lie insid
 
 A log that may have offsets without records has format 2, which adds the compaction state. One
 that may have transactions has format 3, in which `producers.transactions` is set. It is empty,
-because every transaction below the log start has ended. Every other log keeps format 1, so that
-release 0.1.0 can still open it.
+because every transaction below the log start has ended. Every other log keeps format 1.
 """
 
 import msgspec

@@ -32,7 +32,6 @@ from ringlog.tools.cli import cli
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.broker import InProcessBroker
 
-
 FOLDER = Path(__file__).parent
 SNAPSHOT = FOLDER / "api.json"
 # A module's API is its `__all__`, or else the names that it defines and that the docs mention.

@@ -260,14 +260,14 @@ def _with_home_expanded(config: BrokerConfig) -> BrokerConfig:
 
 
 def _expanded(name: str, text: str) -> str:
-    """Expand a leading `~`, unless the literal path is in use. Release 0.1.0 did not expand it."""
+    """Expand a leading `~`. Refuse if the literal path holds data, which would be left behind."""
     literal = Path(text).absolute()
     if literal.is_file() or (literal.is_dir() and any(literal.iterdir())):
-        _warn(
-            f"{name} = {text}: ~ is not expanded, because {shlex.quote(str(literal))} already "
-            f"holds data; stop the broker and move it, or set {name} to that full path"
+        raise ConfigError(
+            f"{name} = {text}: ~ stands for the home directory, but {shlex.quote(str(literal))} "
+            "already holds data",
+            hint=f"move that data to the home directory, or set {name} to its full path",
         )
-        return str(literal)
     try:
         return str(Path(text).expanduser())
     except RuntimeError:

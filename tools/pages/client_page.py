@@ -88,7 +88,6 @@ _RESULTS: dict[str, tuple[type, ...]] = {
 
 _PUBLIC_MODULES: dict[type, str] = {
     Problem: "ringlog.client.cluster_info",
-    fetcher.Lost: "ringlog.client.fetcher",
 }
 """The public import path of each result type that is defined in an internal module."""
 
@@ -108,7 +107,7 @@ _CONSUMER_ARGUMENTS = {
 }
 """Config field -> `Consumer` argument. `Consumer` uses `retry_backoff_*` for record retries."""
 
-_INTERNAL = {"on_forked", "of"}
+_INTERNAL = {"of"}
 """Methods that are internal although their names have no leading underscore."""
 
 _TABLE = re.compile(r"(<!-- generated:([\w-]+) -->\n).*?(?=<!-- /generated -->)", re.DOTALL)

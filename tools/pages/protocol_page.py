@@ -63,7 +63,7 @@ reconnects and resends all outstanding requests. It does the same when a respons
 A request gets one response, except for a fetch that sets `max_interim` or `hold_ms`. While a fetch
 in a session with `max_interim` waits, the broker may send new records in responses with
 `is_interim` and the request's correlation id. The final response still comes within `max_wait_ms`,
-unless the fetch is [held](#held-fetches). Brokers before 0.7.0 ignore `max_interim`.
+unless the fetch is [held](#held-fetches).
 
 - An interim response has less than 16 KiB of records, and reaches each partition's high watermark.
   The broker checks it against the current ACLs, quota and leadership. An error, a larger read or a
@@ -79,7 +79,7 @@ unless the fetch is [held](#held-fetches). Brokers before 0.7.0 ignore `max_inte
 ## Held fetches
 
 If a fetch has nothing to report when `max_wait_ms` ends, the broker may hold it until it is
-`hold_ms` old, or as old as the broker's `fetch_max_wait_ms`. Brokers before 0.9.0 ignore `hold_ms`.
+`hold_ms` old, or as old as the broker's `fetch_max_wait_ms`.
 
 - The broker sends a *pulse* when the hold begins, and then at least one each second. A pulse is an
   interim response without `results`, and does not count towards `max_interim`. It comes from the

@@ -227,7 +227,7 @@ class _Copier:
             if error := answer.expect(m.ProduceResponse).results[0].error:
                 raise error_from(error)
         except OutOfOrderSequence:
-            # Releases up to 0.2.0 logged other sequences than 0. Such a copy was not stored.
+            # An old group log may name another sequence than 0. Such a copy was not stored.
             if numbers.sequence:
                 await self._write(letters, offsets, body, self._new_numbers())
         except InvalidTimestamp:

@@ -81,8 +81,8 @@ class _MemberState:
 class LeaseScheduler:
     """Chooses the partitions for each member's next lease. Times are monotonic milliseconds.
 
-    A member reads ahead only while its leases continue each other, and one before 0.8.0 fetches
-    whole batches. It therefore stays on a few partitions. The state is not persisted.
+    A member reads ahead only while its leases continue each other. It therefore stays on a few
+    partitions. The state is not persisted.
 
     - A member stays on one partition per handler, up to `MAX_WIDTH`, for `TIME_SLICE_MS` times that
       number. Handlers need several partitions because records with the same key run one at a time.

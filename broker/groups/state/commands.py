@@ -47,10 +47,7 @@ NATIVE, CLASSIC, CONSUMER, SHARE = "native", "classic", "consumer", "share"
 
 
 class KafkaMember(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What is stored about a member that is a Kafka client.
-
-    An older broker ignores this, and sees a native member whose session soon expires.
-    """
+    """What is stored about a member that is a Kafka client."""
 
     protocol: str
     host: str = ""
@@ -135,8 +132,8 @@ class LedgerCommand(msgspec.Struct, frozen=True, gc=False, array_like=True):
     Ranges are flat lists, as on the wire. Times are the coordinator's wall-clock milliseconds.
 
     `log_epoch` sets the ledger's leader epoch (see `broker.groups.truncation`). The commands that
-    store acks and commits all carry it, so the epoch becomes unknown as soon as an older broker,
-    which omits the field, has written one.
+    store acks and commits all carry it, so the epoch becomes unknown after a stored command
+    without the field.
     """
 
     topic_uuid: bytes
@@ -163,8 +160,7 @@ class OffsetCommitted(LedgerCommand, frozen=True, gc=False, array_like=True, tag
     cut: int | None = None
     """The offset at which the log was truncated.
 
-    Only the state below it is kept. An older broker that ignores this field discards more, which
-    causes duplicate deliveries.
+    Only the state below it is kept.
     """
 
 
@@ -208,7 +204,7 @@ class CopyNumbered(LedgerCommand, frozen=True, gc=False, array_like=True, tag=25
     producer_epoch: int
     sequence: int
     others: tuple[int, ...] = ()
-    """The offsets of the other records in the same batch. Needs feature level 3."""
+    """The offsets of the other records in the same batch."""
 
 
 class Parked(LedgerCommand, frozen=True, gc=False, array_like=True, tag=26):
@@ -219,7 +215,7 @@ class Parked(LedgerCommand, frozen=True, gc=False, array_like=True, tag=26):
     is_lost: bool = False
     """True if the record was lost to damage. One that compaction removed is not counted."""
     others: tuple[int, ...] = ()
-    """The offsets of more records with the same outcome. Needs feature level 3."""
+    """The offsets of more records with the same outcome."""
 
 
 class Gone(LedgerCommand, frozen=True, gc=False, array_like=True, tag=27):
@@ -271,7 +267,7 @@ class LedgerRestored(LedgerCommand, frozen=True, gc=False, array_like=True, tag=
 
 
 class Held(LedgerCommand, frozen=True, gc=False, array_like=True, tag=32):
-    """Sets what a producer's transaction does here if it commits. Needs feature level 3."""
+    """Sets what a producer's transaction does here if it commits."""
 
     producer_id: int
     number: int
@@ -361,7 +357,7 @@ class TopicMet(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=66):
 
 
 class DeletionRecorded(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=67):
-    """Tells a mirror that the group or some of its offsets were deleted. Needs feature level 3.
+    """Tells a mirror that the group or some of its offsets were deleted.
 
     It outlives the group.
     """
@@ -380,7 +376,7 @@ GroupCommand = (
     | TopicMet
 )
 
-# -- A transactional id (`broker.groups.state.transactions`), from feature level 3 ---------------
+# -- A transactional id (`broker.groups.state.transactions`) -------------------------------------
 
 
 class TransactionChanged(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=80):

@@ -151,7 +151,7 @@ def kafka(
             else:
                 warn(f"{text}; run the import again before anything writes to the copies")
         if not dry_run and not problems:
-            problems += written.record_ancestors(warn)
+            written.record_ancestors()
         if not dry_run and not problems:
             _finish(written, followed)
     _report(topics, list(notes), problems, dry_run=dry_run, as_json=as_json)

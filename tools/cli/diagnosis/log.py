@@ -130,7 +130,7 @@ def verify(
     replicated partition, the command prints what to do. If no replica is intact, truncate one with
     --replicated and then run `ringlog cluster recover`. See docs/reference/recovery.md.
 
-    After a crash, --repair also replays the journal, so that an older release can open the data.
+    After a crash, --repair also replays the journal.
 
     Exits with code 6 if damage was found and not repaired.
 
