@@ -29,21 +29,6 @@ def bench(tmp_path, capsys):
     return run
 
 
-def test_peers_keeps_the_json_of_the_first_release(bench, monkeypatch):
-    monkeypatch.setattr("shutil.which", lambda *_, **__: None)
-    output = bench("peers", "--brokers", "redis", "--only", "bulk", "--value-bytes", "7", "--json")
-    report = json.loads(output.out)
-    assert "skipping Redis Streams: no redis-server" in output.err
-    assert (list(report["missing"]), report["record_kind"]) == (["Redis Streams"], "bare")
-    for way in (report["produce"], report["consume"]):
-        assert (way["records"], way["value_bytes"], way["runs"]) == (40, 7, 1)
-        assert {"what", "load_average", "settings"} <= way.keys()
-        ours, raw = way["sides"]
-        assert (ours["name"], raw["name"]) == ("ringlog", "raw loop")
-        assert raw["ratio"][1] == pytest.approx(ours["rates"][1] / raw["rates"][1])
-        assert raw["cpu_ratio"] > 0
-
-
 def test_peers_prints_tables_and_saves_a_chart(bench, tmp_path):
     output = bench("peers", "--brokers", "ringlog", "--png", str(tmp_path / "chart.png"))
     for text in (

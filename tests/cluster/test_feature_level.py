@@ -4,54 +4,83 @@ import msgspec
 import pytest
 
 from ringlog.registry.errors import FeatureRefused, RegistryRefused
-from ringlog.registry.features import REGISTERED_VERSION, Feature
+from ringlog.registry.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL, REGISTERED_VERSION
+from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.local_cache import RegistryCache
 from tests.fixtures.registries import CLUSTER, Registries, controller_of, create, topic
 from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import zookeeper_client
+
+LAST_RELEASE = "0.11.0+level11"
 
 
-def test_level_is_raised_only_after_the_last_replica_holder_is_upgraded(zookeeper):
-    compacted = msgspec.structs.replace(topic("state", 2), config={"cleanup.policy": "compact"})
-    with Registries(zookeeper.hosts) as world:
-        world.fetch()
-        new = controller_of(world.open(1, software_version=REGISTERED_VERSION))
-        old = world.open(2, software_version="0.1.0")
-        with pytest.raises(FeatureRefused, match=r"cleanup\.policy=compact .* 0\.1\.0: 2"):
-            new.create_topic(compacted)
-
-        create(topic("orders", replicas=(1, 2)), new, old)
-        until(lambda: len(new.membership().brokers) == 2)
-        old.close()
-        until(lambda: len(new.membership().brokers) == 1)
-        with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.1\.0: 2"):
-            new.require_feature_level(Feature(2, "test"))
-        assert new.membership().feature_level == 1
-        assert "state" not in new.view().topics
-
-        upgraded = world.open(2, software_version="0.2.0.dev0")
-        upgraded.require_feature_level(Feature(2, "test"))
-        assert upgraded.membership().feature_level == 2
-        until(lambda: new.membership().feature_level == 2)
-        create(compacted, new, upgraded)
-        with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.2\.0\.dev0: 2$"):
-            new.require_feature_level(Feature(3, "test"))
-        assert new.membership().feature_level == 2
-
-        upgraded.close()
-        world.open(2, software_version=REGISTERED_VERSION).require_feature_level(Feature(3, "test"))
-        until(lambda: new.membership().feature_level == 3)
+@pytest.fixture
+def world(zookeeper):
+    with Registries(zookeeper.hosts) as registries:
+        registries.fetch()
+        yield registries
 
 
-def test_level_that_an_offline_repair_has_raised_is_published_at_start(zookeeper):
-    with Registries(zookeeper.hosts) as world:
-        world.fetch()
-        world.open(1).close()
-        cache = RegistryCache(world.directories[1])
-        cache.save(msgspec.structs.replace(cache.load(CLUSTER), feature_level=2))
-        old = world.open(2, software_version="0.1.0")
-        with pytest.raises(RegistryRefused, match=r"0\.1\.0: 2"):
-            world.open(1)
-        old.close()
-        upgraded = world.open(2)
+@pytest.fixture
+def client(zookeeper):
+    with zookeeper_client(zookeeper.hosts) as connected:
+        yield connected
+
+
+def store_level(client, level):
+    client.set(znodes.FEATURE_LEVEL, znodes.encode_feature_level(level))
+
+
+def stored_level(client):
+    return znodes.decode_feature_level(client.get(znodes.FEATURE_LEVEL)[0])
+
+
+def test_a_new_cluster_has_the_highest_level(world):
+    assert world.open(1).membership().feature_level == FEATURE_LEVEL
+
+
+def test_the_first_start_waits_for_older_brokers_to_stop(world, client):
+    older = world.open(2, software_version="0.10.0+level10")
+    store_level(client, 1)
+    with pytest.raises(RegistryRefused, match=r"cannot start .* 0\.10\.0: 2"):
         world.open(1)
-        until(lambda: upgraded.membership().feature_level == 2)
+    assert stored_level(client) == 1
+    older.close()
+    world.open(1)
+    assert stored_level(client) == OLDEST_PEER_LEVEL
+
+
+def test_the_highest_level_waits_for_the_last_replica_holder(world, client):
+    store_level(client, OLDEST_PEER_LEVEL)
+    new = controller_of(world.open(1, software_version=REGISTERED_VERSION))
+    old = world.open(2, software_version=LAST_RELEASE)
+    with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.11\.0: 2"):
+        new.require_feature_level("test")
+
+    create(topic("orders", replicas=(1, 2)), new, old)
+    until(lambda: len(new.membership().brokers) == 2)
+    old.close()
+    until(lambda: len(new.membership().brokers) == 1)
+    with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.11\.0: 2"):
+        new.require_feature_level("test")
+    assert stored_level(client) == OLDEST_PEER_LEVEL
+
+    upgraded = world.open(2, software_version=REGISTERED_VERSION)
+    assert stored_level(client) == OLDEST_PEER_LEVEL
+    upgraded.require_feature_level("test")
+    assert upgraded.membership().feature_level == FEATURE_LEVEL
+    until(lambda: new.membership().feature_level == FEATURE_LEVEL)
+
+
+def test_a_level_that_zookeeper_has_lost_is_published_at_start(world, client):
+    store_level(client, OLDEST_PEER_LEVEL)
+    world.open(1).close()
+    cache = RegistryCache(world.directories[1])
+    cache.save(msgspec.structs.replace(cache.load(CLUSTER), feature_level=FEATURE_LEVEL))
+    old = world.open(2, software_version=LAST_RELEASE)
+    with pytest.raises(RegistryRefused, match=r"0\.11\.0: 2"):
+        world.open(1)
+    old.close()
+    upgraded = world.open(2, software_version=REGISTERED_VERSION)
+    world.open(1)
+    until(lambda: upgraded.membership().feature_level == FEATURE_LEVEL)

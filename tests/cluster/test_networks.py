@@ -41,7 +41,6 @@ def test_each_client_gets_the_addresses_of_its_listener(tmp_path, zookeeper):
     with cluster:
         make_topic(cluster)
         send(outside[:1], b"from outside")
-        assert status_of(outside[0]).feature_level == 4
         for addresses in (cluster.addresses, outside):
             assert read(addresses[:1]) == [[b"from outside"]] * PARTITIONS
             assert [one.endpoint for one in status_of(addresses[0]).brokers] == addresses

@@ -253,11 +253,10 @@ def test_port_range_past_65535_is_rejected(tmp_path: Path) -> None:
     assert "ringlog: 3 brokers do not fit between port 65530 and 65535" in stderr
 
 
-@pytest.mark.parametrize("module", ["ringlog cluster local", "ringlog.tools.cluster_command"])
-def test_missing_zookeeper_is_reported_with_the_next_step(tmp_path, module):
+def test_missing_zookeeper_is_reported_with_the_next_step(tmp_path):
     arguments = ["--base-port", str(free_base_port(3)), "--data-dir", str(tmp_path / "cluster")]
     done = subprocess.run(
-        [sys.executable, "-m", *module.split(), *arguments],
+        [sys.executable, "-m", "ringlog", "cluster", "local", *arguments],
         env={**os.environ, "ZOOKEEPER_HOME": str(tmp_path)},
         capture_output=True,
         text=True,

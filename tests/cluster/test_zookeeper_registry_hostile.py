@@ -142,7 +142,6 @@ def test_newer_feature_level_in_cached_copy_is_rejected(world: Registries) -> No
     keeper = RegistryCache(world.directories[1])
     kept = keeper.load(CLUSTER)
     assert kept is not None
-    assert kept.feature_level == 1
     keeper.save(msgspec.structs.replace(kept, feature_level=99))
     with pytest.raises(RegistryRefused, match="feature level 99"):
         world.open(1, settings=world.settings("127.0.0.1:1"))

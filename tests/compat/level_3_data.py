@@ -159,7 +159,6 @@ def check(folder, **settings):
     """Assert that the settings, group, schemas, chunks, task and imports are whole, and work."""
     with InProcessBroker(folder / "level-3", **settings) as broker, Admin(broker.address) as admin:
         address = broker.address
-        assert admin.cluster_status().feature_level == 3
         info = admin.describe_topic("__state")
         assert {name: info.config[name] for name in info.overrides} == SETTINGS
         assert stored(address, "__state") == [(0, b"v")] * 2

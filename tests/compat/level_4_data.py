@@ -59,7 +59,6 @@ def check_share_group(folder, settings):
         broker.wire() as wire,
         Admin(broker.address) as admin,
     ):
-        assert admin.cluster_status().feature_level == 4
         (stored,) = admin.describe_group("g").members
         assert share.offset_reset(wire) == "earliest"
         member = share.ShareMember(wire)

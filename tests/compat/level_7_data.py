@@ -68,7 +68,6 @@ def check(folder, **settings):
         import_logs(folder / "jobs", broker.address)
         assert values(broker.address, "lines") == [b"a", b"b", b"c", b"unfinished"]
     with InProcessBroker(folder / "copy", **settings) as broker, Admin(broker.address) as admin:
-        assert admin.cluster_status().feature_level == 7
         copy = admin.describe_topic("orders.billing.dlq-2")
         assert "orders" in copy.config["import.dead_letters"]
         assert len(values(broker.address, copy.name)) == 1

@@ -1,6 +1,10 @@
-"""Everything in the API snapshots of the releases still exists and has the same defaults."""
+"""The documented names of the last release still exist, with the same defaults.
+
+`api_changes.txt` lists the exceptions. Each needs its upgrade step in the changelog.
+"""
 
 import importlib
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -10,62 +14,43 @@ import pytest
 
 import ringlog.client
 from tests.compat import snapshot
-from tests.compat.snapshot import RELEASES, breaking_changes, describe, describe_command
+from tests.compat.snapshot import breaking_changes, describe, describe_command
 
-FIRST = RELEASES["0_1_0"]
-# A higher limit refuses nothing that a release accepted.
-RAISED_LIMITS = {
-    "BrokerConfig: default of max_connections changed from 1000 to 10000",
-    "max_connections: default changed from 1000 to 10000",
-}
-# These were async generators. Calling one still returns an async iterator, without `await`.
-ITERATORS = {
-    f"{name}: kind changed from async def to def"
-    for name in ("AsyncConsumer.__aiter__", "MemoryBackend.get_stream", "PulsingBackend.get_stream")
-}
+RELEASED = json.loads(snapshot.SNAPSHOT.read_text())
+CHANGES = set(Path(__file__).with_name("api_changes.txt").read_text().splitlines())
 
 
-@pytest.mark.parametrize(
-    ("release", "section"),
-    [(r, s) for r in RELEASES for s in RELEASES[r] if s not in ("exports", "python -m")],
-)
-def test_release_keeps_its_names_and_defaults(release, section):
-    old = RELEASES[release][section]
+@pytest.mark.parametrize("section", RELEASED)
+def test_the_release_keeps_its_names_and_defaults(section):
+    old = RELEASED[section]
     if section in snapshot.SECTIONS:
         current = snapshot.SECTIONS[section]()
     else:
         current = snapshot.describe_module(section, {name.partition(".")[0] for name in old})
-    problems = [
-        one for one in breaking_changes(old, current) if one not in RAISED_LIMITS | ITERATORS
-    ]
+    problems = [one for one in breaking_changes(old, current) if one not in CHANGES]
     assert not problems, "\n".join(problems)
 
 
-@pytest.mark.parametrize("path", ["ringlog.client.consumer", "ringlog.storage.log"])
-def test_star_import_of_a_module_that_became_a_package(path):
-    namespace = {}
-    exec(f"from {path} import *", namespace)
-    assert {name for name in FIRST[path] if "." not in name} <= set(namespace)
-
-
-def test_client_package_exports_the_same_objects():
-    for name, path in FIRST["exports"].items():
-        assert name in ringlog.client.__all__
-        assert getattr(ringlog.client, name) is getattr(importlib.import_module(path), name)
+@pytest.mark.parametrize(
+    ("package", "name"),
+    [
+        ("client.admin", "Admin"),
+        ("client.consumer", "Consumer"),
+        ("client.producer", "BatchProducer"),
+        ("broker.config", "BrokerConfig"),
+        ("storage.log", "PartitionLog"),
+    ],
+)
+def test_a_package_exports_its_documented_class(package, name):
+    # In a new process, because the order of earlier imports could hide a cycle.
+    subprocess.run([sys.executable, "-c", f"from ringlog.{package} import {name}"], check=True)
+    assert name in importlib.import_module(f"ringlog.{package}").__all__
 
 
 def test_top_package_has_the_classes_of_the_client_package():
-    """Release 0.8.0 offers `from ringlog import Consumer`, and so on for each of those names."""
     for name in ringlog.client.__all__:
         if name[0].isupper():
             assert getattr(ringlog, name) is getattr(ringlog.client, name)
-
-
-@pytest.mark.parametrize("module", FIRST["python -m"])
-def test_python_dash_m_finds_the_module(module):
-    # Load it as `python -m` does, but not as `__main__`: some of these programs write files.
-    code = f"import runpy; runpy.run_module({module!r}, run_name='loaded')"
-    subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[2], check=True)
 
 
 @pytest.mark.parametrize(

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.cli import main
+from ringlog.tools.launch.broker_process import BrokerProcess
 from tests.features.backup.conftest import Site
 from tests.fixtures.archives import unpack
 from tests.fixtures.redrive_gaps import leave_gaps, pending

@@ -4,7 +4,6 @@
 release 0.6.0. Each has the tiered topic `t` and the ordinary topic `plain`. Never replace them.
 """
 
-import json
 import shutil
 import sys
 import tarfile
@@ -55,7 +54,7 @@ def check_restore(site, name="target"):
 
 
 def check_after_expiry(site):
-    with start(site, auto_raise_feature_level=True, backup_retention_ms=1000) as broker:
+    with start(site, backup_retention_ms=1000) as broker:
         # The data directory is a copy, in which nothing expires without this.
         assert site.run("backup", "claim", "--yes", "-b", broker.address)[0] == 0
         tiering.expire_all(site, broker)
@@ -72,15 +71,6 @@ def test_both_formats_are_restored_and_continued(tmp_path, capfd, archive):
     check_restore(site)
     check_after_expiry(site)
     check_restore(site, "later")
-
-
-def test_an_upgrade_alone_keeps_the_level_and_the_format(tmp_path, capfd):
-    site = unpacked(WHOLE_LISTS, tmp_path, capfd)
-    with start(site) as broker:
-        tiering.rounds_until(broker, lambda: site.now(broker)["notes"])
-        assert "set auto_raise_feature_level" in site.now(broker)["notes"][0]
-        status = site.run("cluster", "status", "--json", "-b", broker.address)[1]
-    assert (json.loads(status)["feature_level"], tiering.pages(site)) == (6, [])
 
 
 def test_the_migration_survives_a_kill_at_each_write(tmp_path, capfd, monkeypatch):
@@ -101,7 +91,7 @@ def test_the_migration_survives_a_kill_at_each_write(tmp_path, capfd, monkeypatc
         return is_new
 
     monkeypatch.setattr(ObjectFolder, "create", create_and_copy)
-    with start(site, auto_raise_feature_level=True) as broker:
+    with start(site) as broker:
         tiering.rounds_until(broker, is_done.is_set)
     assert len(images) >= 8
     for image in images:

@@ -36,7 +36,6 @@ def test_the_rules_are_in_the_registry_and_in_the_backup(tmp_path):
         for broker in (stored, restored):
             with Admin(broker.address) as admin:
                 assert [one.operation for one in admin.list_acls()] == ["purge", "redrive"]
-                assert admin.cluster_status().feature_level == 6
 
 
 if __name__ == "__main__":

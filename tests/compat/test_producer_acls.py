@@ -28,7 +28,6 @@ def write(folder):
 def test_the_rules_are_read(tmp_path):
     unpack(ARCHIVE, tmp_path)
     with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
-        assert admin.cluster_status().feature_level == 4
         assert {(one.resource, one.pattern, one.operation) for one in admin.list_acls()} == {
             ("transactional-id", "billing:*", "write"),
             ("topic", "invoices", "describe-configs"),

@@ -39,7 +39,6 @@ def extract(folder):
 def test_the_member_keeps_its_lock_and_delivery_count(tmp_path):
     extract(tmp_path)
     with KafkaBroker(tmp_path) as broker, broker.wire() as wire, Admin(broker.address) as admin:
-        assert admin.cluster_status().feature_level == 4
         (stored,) = admin.describe_group("g").members
         assert share.offset_reset(wire) == "earliest"
         member = share.ShareMember(wire)

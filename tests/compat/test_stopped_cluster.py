@@ -4,6 +4,7 @@ import subprocess
 
 import pytest
 
+from ringlog.registry.features import OLDEST_PEER_LEVEL
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.compat import sample_data
 from tests.compat.releases import (
@@ -47,4 +48,5 @@ def test_a_stopped_cluster_opens_whole(release, zookeeper, tmp_path):
             until(lambda: replicas_are_in_sync(admin, "orders"))
         sample_data.check(cluster.addresses[0])
         until(lambda: status_of(cluster.addresses[0]).is_healthy)
+        assert status_of(cluster.addresses[0]).feature_level == OLDEST_PEER_LEVEL
         assert not cluster.died()

@@ -11,7 +11,7 @@ import pytest
 import ringlog
 from ringlog import queue
 from ringlog.client import AsyncAdmin, InvalidArgument
-from tests.compat.test_mixed_versions import python
+from tests.compat.releases import python
 from tests.features.queue.queues import ids, install, rows, with_session
 from tests.fixtures.mirror import Pair
 from tests.fixtures.processes import ROOT, run_program

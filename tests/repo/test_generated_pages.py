@@ -28,5 +28,5 @@ def test_every_public_method_of_a_client_is_on_a_page(prefix: str, name: str, pa
     text = PAGES[f"docs/reference/{page}.md"] + PAGES["docs/reference/client.md"]
     named = set(re.findall(r"`(\w+)[(`]", text))
     methods = inspect.getmembers(getattr(client, prefix + name), inspect.isfunction)
-    public = {method for method, _ in methods if not method.startswith("_")} - {"on_forked"}
+    public = {method for method, _ in methods if not method.startswith("_")}
     assert public - named == set()

@@ -1,6 +1,6 @@
 """Every public import passes mypy and pyright from an installed wheel, and has a real type.
 
-Type checkers run no import hook and no `__getattr__`, so an import can work and still fail here.
+Type checkers run no `__getattr__`, so an import can work and still fail here.
 """
 
 import importlib
@@ -13,7 +13,7 @@ import sys
 import pytest
 
 import ringlog.client
-from tests.compat.snapshot import RELEASES
+from tests.compat.snapshot import SNAPSHOT
 from tests.repo.source_tree import ROOT, assert_none, files
 from tests.repo.test_packaging import copy_tree, install
 
@@ -34,10 +34,9 @@ def public_names():
             for pattern in (IMPORT, TABLE_ROW, DOTTED_CLASS):
                 for module, names in pattern.findall(text):
                     found |= {(module, name) for name in re.findall(r"(?<!as )\b\w+", names)}
-    for release in RELEASES.values():
-        for module, names in release.items():
-            if module.split(".")[0] == "ringlog":
-                found |= {(module, name) for name in names if name.isidentifier()}
+    for module, names in json.loads(SNAPSHOT.read_text()).items():
+        if module.split(".")[0] == "ringlog":
+            found |= {(module, name) for name in names if name.isidentifier()}
     for module in {module for module, _ in found}:
         exported = vars(importlib.import_module(module)).get("__all__", ())
         found |= {(module, name) for name in exported}
@@ -50,7 +49,7 @@ def project(tmp_path_factory):
     folder = tmp_path_factory.mktemp("typed")
     install(copy_tree(tmp_path_factory.mktemp("source")), folder / "site")
     imports = public_names() + MISSPELLED
-    assert ("ringlog.client.fetcher", "Lost") in imports
+    assert ("ringlog.client", "Lost") in imports
     lines = [
         f"from {module} import {name} as name_{number}; reveal_type(name_{number})\n"
         for number, (module, name) in enumerate(imports)

@@ -6,7 +6,6 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.tools.cli import main
 from tests.fixtures import gaps
 from tests.fixtures.clients import consumer_of
-from tests.fixtures.waiting import until
 
 VALUE = bytes(100_000)
 KEYS = [b"%d" % number for number in range(150)]
@@ -43,7 +42,6 @@ def test_one_group_redrive_leaves_the_originals_to_other_groups(broker, admin):
         admin.compact_topic("t")
         assert [one.offset for one in drain(broker, group_id, fail_on_a)] == [offset]
     assert [one.offset for one in drain(broker, "new")] == [0, 1]
-    until(lambda: admin.cluster_status().feature_level == 3)
     gaps.write(broker.address, ["a"])
     admin.compact_topic("t")
     assert admin.redrive("t", "g", only_this_group=True).refused == 1

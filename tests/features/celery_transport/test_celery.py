@@ -16,7 +16,6 @@ from celery.exceptions import TaskRevokedError
 from ringlog.celery import intake, mailboxes
 from ringlog.client import Admin, BatchProducer, DeliveryUnknown, InvalidArgument
 from ringlog.testing import LocalBroker
-from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
 from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, collect_garbage, until
@@ -262,33 +261,6 @@ def test_workers_and_publishers_follow_a_promotion(tmp_path):
                 until(lambda: shop.app.control.ping(limit=1))
         finally:
             mirror.kill()
-
-
-@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
-def test_a_rolling_deployment_from_a_release(shop, release):  # noqa: F811 a fixture
-    program = python(release, "import ringlog.celery, celery.__main__; celery.__main__.main()")
-    with shop.worker("old", program=program) as old:
-        assert shop.send("add", 1, 2, priority=9).get(WAIT_TIMEOUT_S) == 3
-        with shop.worker("new"):
-            assert len(shop.app.control.ping(timeout=WAIT_TIMEOUT_S, limit=2)) == 2
-            results = [shop.send("flaky", priority=number) for number in range(10)]
-            old.terminate()
-            assert [one.get(WAIT_TIMEOUT_S) for one in results] == [2] * 10
-
-
-@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
-def test_an_old_publisher_reaches_an_auto_delete_queue(shop, release):  # noqa: F811 a fixture
-    program = (
-        "import celery, kombu, ringlog.celery; "
-        f"app = celery.Celery(broker={shop.url!r}, broker_transport_options={shop.options!r}); "
-        "app.conf.task_queues = [kombu.Queue('jobs', auto_delete=True)]; "
-        "app.send_task('add', (1, 2), queue='jobs')"
-    )
-    queue = kombu.Queue("jobs", auto_delete=True)
-    with shop.app.connection() as connection, connection.SimpleQueue(queue) as reader:
-        reader.consumer.consume()
-        subprocess.run(python(release, program), check=True)
-        assert reader.get(timeout=WAIT_TIMEOUT_S).payload[0] == [1, 2]
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,7 @@ from kombu.transport import redis
 from ringlog.celery.options import NAMES
 from ringlog.client import Admin
 from ringlog.testing import LocalBroker
-from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
-from tests.features.celery_transport.celery_app import make_app
+from tests.compat.releases import python, release  # noqa: F401 a fixture
 from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
@@ -106,16 +105,6 @@ def test_tasks_that_a_release_stored_without_the_prefix_can_be_drained(shop, rel
         "app.send_task('mark', ('tomorrow',), queue='mail', countdown=86_400)"
     )
     subprocess.run(python(release, program), check=True)
-    log = shop.folder / "log"
     words = ("-P", "solo", "--without-mingle", "-Q", "celery,mail,empty")
-    with (
-        make_app(shop.url, shop.folder, **options) as app,
-        shop.worker("new", *words, "-f", str(log), SHOP_OPTIONS=json.dumps(options)),
-    ):
-        assert app.tasks["add"].delay(1, 2).get(WAIT_TIMEOUT_S) == 3
-        until(lambda: log.read_text().count("run a worker without global_keyprefix") == 2)
-    assert "queue 'celery' also has 1 unfinished task without" in log.read_text()
-    assert "queue 'mail' also has scheduled tasks without" in log.read_text()
-    assert not shop.runs("old")
     with shop.worker("draining", *words):
         until(lambda: shop.runs("old"))

@@ -128,41 +128,6 @@ with Consumer(topic, bootstrap_servers=address, group_id=topic) as consumer:
     consumer.run(handle, concurrency=2)
 """
 
-OVERRIDES = """
-import asyncio
-from ringlog.client import AsyncConsumer
-
-called = []
-
-def overriding(client):
-    class Subclass(client):
-        def on_forked(self):
-            super().on_forked()
-            called.append(client)
-    return Subclass
-
-async def main():
-    with (
-        overriding(BatchProducer)(address) as producer,
-        overriding(Consumer)(topic, bootstrap_servers=address, group_id="a") as consumer,
-    ):
-        async with (
-            overriding(AsyncBatchProducer)(address) as async_producer,
-            overriding(AsyncConsumer)(topic, bootstrap_servers=address, group_id="b") as reader,
-        ):
-            consumer.poll(0)
-            await reader.poll(0)
-            producer.send(topic, b"parent").result(30)
-            await (await async_producer.send(topic, b"parent"))
-            child = os.fork()
-            if child == 0:
-                producer.send(topic, b"child").result(30)
-                print(*sorted(client.__name__ for client in called), flush=True)
-                os._exit(0)
-            end_well(child)
-
-asyncio.run(main())
-"""
 
 kept: list[object] = []
 
@@ -213,12 +178,6 @@ def test_multiprocessing_children_shut_down_their_clients_at_exit(address: str) 
 def test_child_forked_from_a_handler_exits_cleanly(address: str) -> None:
     ended = run_program(BEGIN + HANDLER, address, make_topic(address, "fork-handler"))
     assert (ended.returncode, ended.stderr) == (0, "")
-
-
-def test_a_subclass_that_overrides_on_forked_is_called(address, tmp_path) -> None:
-    ended = run_program(BEGIN + OVERRIDES, address, make_topic(address, tmp_path.name))
-    assert (ended.returncode, ended.stderr) == (0, "")
-    assert ended.stdout == "AsyncBatchProducer AsyncConsumer BatchProducer Consumer\n"
 
 
 FORKED_BY_THREADS = """

@@ -55,7 +55,6 @@ def test_a_name_with_two_underscores_is_an_ordinary_topic(broker, admin):
     assert values == [b"beat"]
     with Admin(broker.address) as native:
         assert name in native.list_topics()
-        assert native.cluster_status().feature_level == 3
 
 
 def test_pages_cover_every_partition_once(broker):

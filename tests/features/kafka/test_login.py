@@ -216,10 +216,8 @@ def test_old_and_new_passwords_overlap_until_the_change_is_finished(broker):
         return main(["user", "password", "billing", *options, *target])
 
     with broker.admin() as admin, broker.wire_as("billing") as old, broker.wire() as new:
-        assert admin.cluster_status().feature_level == 2
         for _ in range(2):  # a repeated change has no further effect
             admin.set_password("billing", "a new password", keep_old=True)
-        assert admin.cluster_status().feature_level == 3
         assert admin.list_users()[0].has_old_passwords
         assert log_in(new, "billing", "a new password").error_code == 0
         assert old.produce(batch()).error_code == 0

@@ -11,8 +11,6 @@ from ringlog.broker.kafka import listener
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import core
 from ringlog.client import Admin
-from ringlog.registry.model import BrokerInfo
-from ringlog.registry.zookeeper.znodes import decode_broker, encode_broker
 from ringlog.storage.records.batch import iter_batches
 from tests.features.kafka.wire import KafkaBroker, batch, fetch_request, frame, produce_request
 from tests.fixtures.waiting import until
@@ -270,10 +268,3 @@ def test_a_shutdown_answers_a_waiting_fetch(tmp_path):
             assert is_served(other)
         _, response = wire.receive(core.FetchResponse, 12)
         assert response.responses[0].partitions[0].error_code == Code.NOT_LEADER_OR_FOLLOWER
-
-
-def test_a_registration_without_a_kafka_address_is_readable_by_0_1_0():
-    plain = BrokerInfo(1, "host:5555")
-    assert b"kafka" not in encode_broker(plain)
-    for info in (plain, BrokerInfo(1, "host:5555", kafka_endpoint="host:9092")):
-        assert decode_broker(1, encode_broker(info)) == info

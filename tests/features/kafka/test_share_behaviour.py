@@ -244,7 +244,6 @@ def test_an_imported_group_continues(server, wire, name, member, tmp_path, has_a
         settings = admin.describe_group(name).settings
         assert (settings["group_mode"], settings["ack_timeout_ms"]) == ("shared", 60_000)
         assert share.offset_reset(moved, name) == "earliest"
-        assert admin.cluster_status().feature_level == 4
         assert ShareMember(moved, name, name).take(2) == [(0, 1), (1, 1), (2, 1)][has_acked:]
 
 

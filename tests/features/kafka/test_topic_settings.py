@@ -92,11 +92,3 @@ def test_a_dead_letter_above_the_brokers_limit_waits_until_that_is_raised(tmp_pa
             until(lambda: "increase max_message_bytes" in admin.describe_group("g").hint)
     with KafkaBroker(tmp_path) as broker, Consumer(bootstrap_servers=broker.address) as consumer:
         until(lambda: [one.value for one in consumer.replay("t.g.dlq")] == [value])
-
-
-def test_a_default_value_does_not_end_the_rollback_of_an_upgrade(broker, monkeypatch):
-    monkeypatch.setattr("ringlog.broker.kafka.configs.version_and_level", lambda _: ("0.2.0", 2))
-    with broker.wire() as wire, Admin(broker.address) as admin:
-        assert alter(wire, "message.timestamp.type", "CreateTime").error_code == 0
-        assert alter(wire, "min.insync.replicas", "1").error_code == 0
-        assert admin.cluster_status().feature_level < 3

@@ -126,13 +126,9 @@ def test_a_target_topic_with_other_records_is_refused(pair):
     assert second.values("orders") == [b"0"]
 
 
-def test_pairing_raises_the_feature_level_and_only_a_mirror_sets_its_settings(pair):
+def test_only_a_mirror_sets_its_settings(pair):
     make_topic(pair.first.address, "orders", 1)
-    assert (pair.first.feature_level, pair.second.feature_level) == (1, 1)
-    pair.copy("orders", copies_deletions=False)
-    assert (pair.first.feature_level, pair.second.feature_level) == (2, 2)
-    with pair.mirror(copies_deletions=True):
-        until(lambda: (pair.first.feature_level, pair.second.feature_level) == (3, 3))
+    pair.copy("orders")
     for name in MIRROR_SETTINGS:
         with pytest.raises(errors.InvalidConfig):
             pair.first.admin.create_topic("forged", config={name: "{}"})

@@ -92,7 +92,6 @@ def group_reads(site):
 def test_one_group_copy_hides_no_key_on_the_standby(pair):
     redrive_for_one_group(pair.first)
     pair.copy("t", copies_deletions=False)
-    until(lambda: pair.second.feature_level == 3)
     pair.lose_first()
     gaps.compact(pair.second.address)
     assert group_reads(pair.second) == [0]

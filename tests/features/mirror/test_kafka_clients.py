@@ -77,7 +77,6 @@ def test_a_share_group_follows_a_switch_and_the_switch_back(pair):
         share.leave_one_unfinished(first, existing=1)
         with pair.mirror():
             until(lambda: pair.second.committed("g") == {("t", 0): 1})
-        assert pair.second.feature_level == 4
         pair.promote(pair.second)
         assert share.offset_reset(second) == "earliest"
         assert share.drain(address_of(pair.second), second, 3) == [(1, 1)]

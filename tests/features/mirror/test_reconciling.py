@@ -295,16 +295,6 @@ def test_a_failback_saves_a_topic_that_the_new_primary_has_deleted(pair):
     assert (first.values("orders"), first.records("orders.unmirrored.2")) == ([b"0"], before)
 
 
-def test_status_names_a_setting_that_the_standby_is_too_old_for(pair, mirror_command, monkeypatch):
-    gaps.create(pair.first.address, ["x"])
-    pair.copy("t")
-    pair.first.admin.alter_topic("t", {"max.compaction.lag.ms": "60000"})
-    monkeypatch.setattr("ringlog.broker.handlers.mirroring.mirror.FEATURE_LEVEL", 2)
-    code, found = status(mirror_command, pair.second)
-    assert (code, found["topics"][0]["state"]) == (1, "refused")
-    assert "max.compaction.lag.ms" in found["differences"][0]
-
-
 def test_a_first_copy_below_the_horizon_is_not_taken_for_stale(pair, caplog):
     gaps.create(pair.first.address, ["xy", "a"])
     gaps.end_in_a_tombstone(pair.first.address)

@@ -4,7 +4,9 @@ import pytest
 
 from ringlog.client import DeadLetterTopicTaken, NotAuthorized, UnknownGroup
 from ringlog.client.admin.dead_letter_topic import redrive_group_of
+from tests.compat.earlier_states import DELETED_SOURCE
 from tests.features.security.test_acls import consumer, dead_letter, produce
+from tests.fixtures.archives import unpack
 from tests.fixtures.clients import read
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
@@ -67,16 +69,16 @@ def test_another_topic_cannot_take_over_the_dead_letters_of_a_deleted_one(broker
     assert admin.create_dead_letter_topic("orders-secret", "billing") == "failed"
 
 
-def test_dead_letters_of_an_unknown_source_are_for_administrators(broker, admin):
-    dead_letter(broker, broker.admin_key, "orders", "billing")
-    admin.delete_topic("orders")  # at feature level 1, so it is stored as release 0.1.0 stores it
-    key = broker.add_user("billing", topic="*", group="*")
-    assert_refused(broker, key, "orders.billing.dlq", "alter the cluster")
-    assert admin.count_dead_letters("orders", "billing") == 1
-    admin.create_topic("orders")
-    admin.create_dead_letter_topic("orders", "billing")
-    with broker.admin(key) as own:
-        assert own.count_dead_letters("orders", "billing") == 1
+def test_dead_letters_of_an_unknown_source_are_for_administrators(tmp_path):
+    unpack(DELETED_SOURCE, tmp_path)
+    with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
+        key = broker.add_user("billing", topic="*", group="*")
+        assert_refused(broker, key, "orders.billing.dlq", "alter the cluster")
+        assert admin.count_dead_letters("orders", "billing") == 1
+        admin.create_topic("orders")
+        admin.create_dead_letter_topic("orders", "billing")
+        with broker.admin(key) as own:
+            assert own.count_dead_letters("orders", "billing") == 1
 
 
 def test_deny_on_a_group_covers_its_redrive_group(broker, admin):

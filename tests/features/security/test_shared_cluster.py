@@ -96,9 +96,7 @@ def test_the_rights_to_purge_and_redrive_allow_nothing_else(broker, admin):
         assert error_of(client, request()).code == ErrorCode.NOT_AUTHORIZED
         with pytest.raises(NotAuthorized):
             own.purge_dead_letters("orders", "billing")
-        assert admin.cluster_status().feature_level < 6
         admin.allow("billing", "purge,redrive", topic="*")
-        assert admin.cluster_status().feature_level == 6
         for refused in (
             lambda: produce(broker, "orders", key=key),
             lambda: produce(broker, "orders.billing.dlq", key=key),

@@ -3,11 +3,13 @@
 import pytest
 
 from ringlog.archive.restore import Restore
-from ringlog.archive.target import ImportRefused, Target
+from ringlog.archive.target import ImportRefused
 from ringlog.client import Admin, Consumer
+from tests.compat.earlier_states import HALF_RESTORED
 from tests.features.backup.conftest import contents
 from tests.features.tiering.conftest import TIERED, create, fill, packs, start
 from tests.fixtures import clients
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.secured import SecuredBroker
 
@@ -91,7 +93,7 @@ def test_a_run_from_a_later_checkpoint_brings_the_progress_in_open_topics(site):
         assert [row.committed for row in admin.describe_group("billing").partitions] == [3]
 
 
-@pytest.fixture(params=[True, False], ids=["0.8.0", "begun on 0.7.0"])
+@pytest.fixture(params=[True, False], ids=["current", "begun on 0.7.0"])
 def groups_wait(request):
     return request.param
 
@@ -99,6 +101,12 @@ def groups_wait(request):
 @pytest.fixture
 def half_restored(site, monkeypatch, groups_wait):
     """A broker with users, on which `orders` is open and `t` is not."""
+    if not groups_wait:
+        unpack(HALF_RESTORED, site.folder)
+        with SecuredBroker(site.folder / "new") as new:
+            monkeypatch.setenv("RINGLOG_CREDENTIALS", str(new.admin_key))
+            yield new
+        return
     with site.source(SecuredBroker) as old:
         monkeypatch.setenv("RINGLOG_CREDENTIALS", str(old.admin_key))
         make_both_topics(old)
@@ -109,9 +117,7 @@ def half_restored(site, monkeypatch, groups_wait):
         old.add_user("by-topic", "read", topic="t", group="*")
         site.now(old)
     with SecuredBroker(site.folder / "new", broker_key=str(old.broker_key)) as new:
-        with monkeypatch.context() as patch:
-            patch.setattr(Target, "supports", lambda *_: groups_wait)
-            restore_first_stage(site, new)
+        restore_first_stage(site, new)
         yield new
 
 

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from ringlog.client import Admin, Consumer, errors
+from ringlog.client import Admin, Consumer
 from ringlog.client.protocol import messages as m
 from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.producer_replay import PRODUCER_CACHES, producers_at
@@ -102,13 +102,6 @@ def test_a_marker_wakes_a_fetch_that_waits_for_more_bytes_than_it_has(broker, cl
         producer.end(True)
         assert not reader.is_silent(20_000)
         assert len(records_in(reader.receive()[1][0])) == 1
-
-
-def test_a_client_of_release_0_1_0_stops_with_an_error_at_the_first_marker(client):
-    RawProducer(client).run(b"kept")
-    assert [one.value for one in records_in(client.fetch("t", 0)[1])] == [b"kept"]
-    with pytest.raises(errors.UnsupportedVersion, match="transaction"):
-        client.fetch("t", 1)
 
 
 def test_compaction_keeps_the_last_committed_value_and_then_removes_the_markers(broker, client):

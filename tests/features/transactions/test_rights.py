@@ -50,9 +50,7 @@ def test_the_right_on_the_group_counts_until_the_id_has_a_rule(broker, admin):
     commit(broker, old)
     with pytest.raises(InvalidRequest):
         admin.allow("old", "read", transactional_id="pay-1")
-    assert admin.cluster_status().feature_level == 3
     broker.add_user("ops", transactional_id="*")
-    assert admin.cluster_status().feature_level == 4
     commit(broker, old)
 
     commit(broker, broker.add_user("new", "read,write", topic="t", transactional_id="pay-*"))

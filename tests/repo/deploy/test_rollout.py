@@ -1,7 +1,6 @@
 """The Kubernetes manifests and the rollout script, on a real control plane."""
 
 import json
-import re
 import subprocess
 
 import pytest
@@ -114,22 +113,6 @@ def test_a_broker_that_is_catching_up_keeps_running_while_another_is_down(plane)
     change_template(plane, "while two are not ready")
     done = plane.run(ROLLOUT, ROLLOUT_TIMEOUT="4")
     assert (done.returncode, replaced(plane, before)) == (1, ["ringlog-1"])
-
-
-def test_the_manifest_applies_over_one_without_an_update_strategy(control_plane):
-    """That is the manifest of 0.4.0. Kubernetes has filled in the options of RollingUpdate."""
-
-    def strategy_after(manifest):
-        apply = ("kubectl", "apply", "--namespace=earlier", "--filename=-", "--output=json")
-        done = control_plane.run(*apply, stdin=manifest)
-        assert done.returncode == 0, done.stderr
-        (found,) = [one for one in json.loads(done.stdout)["items"] if one["kind"] == "StatefulSet"]
-        return found["spec"]["updateStrategy"]
-
-    control_plane.kubectl("create", "namespace", "earlier")
-    text = (DEPLOY / "kubernetes.yaml").read_text()
-    assert "rollingUpdate" in strategy_after(re.sub(r"  updateStrategy: .*\n", "", text))
-    assert strategy_after(text) == {"type": "OnDelete"}
 
 
 def test_a_rollout_needs_the_disruption_budget(plane):

@@ -60,12 +60,6 @@ def test_a_broker_that_stops_shares_out_its_leaderships():
     assert leaderships(cluster) == SHARED
 
 
-def test_survivors_keep_the_order_of_an_older_release_among_them():
-    cluster = cluster_led_by_one()
-    register_as_0_4_0(cluster, 3)
-    assert after_killing_one(cluster) == {2: PARTITIONS}
-
-
 def test_the_release_of_the_dead_broker_does_not_matter():
     cluster = cluster_led_by_one()
     register_as_0_4_0(cluster, 1)

@@ -16,8 +16,8 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.protocol import messages as m
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import RegistryState, TopicState
-from ringlog.registry.standalone import FORMAT
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.state_file import write_state
@@ -64,7 +64,7 @@ def test_directory_of_another_topic_is_never_overwritten() -> None:
     bench.produce(batch(b"precious"))
     bench.stop()
     # Simulate a restored registry: the topic is unknown, but its files exist.
-    write_state(bench.disk.directory(), "registry.json", RegistryState(), format=FORMAT)
+    write_state(bench.disk.directory(), "registry.json", RegistryState(), format=FEATURE_LEVEL)
     after = bench.restart_on(bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
     with pytest.raises(PartitionDamaged, match="holds partition 0 of topic t"):
         after.create()

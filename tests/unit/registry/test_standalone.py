@@ -5,15 +5,14 @@ import random
 import threading
 from collections.abc import Callable
 
-import msgspec
 import pytest
 
-from ringlog.registry.errors import TopicExists, TopicMissing
-from ringlog.registry.features import Feature
+from ringlog.registry.errors import TopicExists
+from ringlog.registry.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL
 from ringlog.registry.model import Assignment, BrokerInfo, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME, StandaloneRegistry
 from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed, WrongDirectory
-from ringlog.storage.fs.state_file import load_state
+from ringlog.storage.fs.state_file import load_state, write_state
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
 
@@ -196,33 +195,32 @@ def test_concurrent_changes_are_serialized(
     assert after_power_cut(disk) == registry.view()
 
 
-def test_refused_change_does_not_raise_the_feature_level(disk) -> None:
-    registry, newer = opened(disk), {"max.compaction.lag.ms": "60000"}
-    registry.create_topic(topic("orders"))
-    again = msgspec.structs.replace(topic("orders"), config=newer, request_id=b"x" * 16)
-    with pytest.raises(TopicExists):
-        registry.create_topic(again)
-    with pytest.raises(TopicMissing):
-        registry.alter_topic("missing", UUID, newer)
-    assert opened(disk).membership().feature_level == 1
+def stored_level(disk):
+    return load_state(disk.directory(), FILE_NAME, RegistryState, format=FEATURE_LEVEL).format
 
 
-def test_newer_feature_permanently_closes_the_directory_to_release_0_1_0(disk) -> None:
-    def open_as_release_0_1_0():
-        load_state(disk.directory(), FILE_NAME, RegistryState, format=1)
+def test_a_new_directory_has_the_highest_level(disk) -> None:
+    assert opened(disk).membership().feature_level == stored_level(disk) == FEATURE_LEVEL
 
+
+def test_an_old_directory_stays_open_to_the_last_release_until_a_new_format_is_used(disk) -> None:
+    write_state(disk.directory(), FILE_NAME, RegistryState(), format=1)
     registry = opened(disk)
+    assert stored_level(disk) == OLDEST_PEER_LEVEL
     registry.create_topic(topic("orders"))
-    open_as_release_0_1_0()
-    assert registry.membership().feature_level == 1
+    assert registry.membership().feature_level == stored_level(disk) == OLDEST_PEER_LEVEL
 
-    registry.alter_topic("orders", UUID, {"cleanup.policy": "compact"})
-    assert registry.membership().feature_level == 2
-    opened(disk).alter_topic("orders", UUID, {"cleanup.policy": None})
-    assert opened(disk).membership().feature_level == 2
-    with pytest.raises(WrongDirectory, match="written by a newer ringlog"):
-        open_as_release_0_1_0()
-
-    opened(disk).require_feature_level(Feature(3, "test"))
+    registry.require_feature_level("test")
     opened(disk).alter_topic("orders", UUID, {"cleanup.policy": "compact"})
-    assert opened(disk).membership().feature_level == 3
+    assert opened(disk).membership().feature_level == FEATURE_LEVEL
+    with pytest.raises(WrongDirectory, match="written by a newer ringlog"):
+        load_state(disk.directory(), FILE_NAME, RegistryState, format=OLDEST_PEER_LEVEL)
+
+
+def test_a_full_disk_leaves_the_level_to_the_next_change(disk) -> None:
+    write_state(disk.directory(), FILE_NAME, RegistryState(), format=1)
+    disk.fail(Call.WRITE, code=errno.ENOSPC)
+    registry = opened(disk)
+    assert stored_level(disk) == 1
+    registry.create_topic(topic("orders"))
+    assert registry.membership().feature_level == stored_level(disk) == OLDEST_PEER_LEVEL

@@ -22,9 +22,6 @@ class InMemory(TopicChanges):
     def view(self) -> RegistryState:
         return self.state
 
-    def require_feature_level(self, feature) -> None:
-        raise AssertionError(feature)
-
     def _change(self, change: Change) -> RegistryState:
         self.state = change(self.state)
         if self.is_deleted_behind:

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import msgspec
 
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo, TopicState
-from ringlog.registry.standalone import FILE_NAME, FORMAT
+from ringlog.registry.standalone import FILE_NAME
 from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
 from ringlog.registry.zookeeper.local_cache import CachedRegistry
 from ringlog.storage.fs.local import RealDirectory
@@ -36,13 +37,13 @@ def registry(data_dir: Path, partitions: int = 1, **config: str) -> None:
         0,
     )
     state = RegistryState(1, {"orders": topic})
-    write_state(RealDirectory(data_dir), FILE_NAME, state, format=FORMAT)
+    write_state(RealDirectory(data_dir), FILE_NAME, state, format=FEATURE_LEVEL)
 
 
 def join_cluster(data_dir: Path, *replicas: tuple[int, ...]) -> None:
     """Convert the directory to broker 7 of a cluster in which `orders` has the given replicas."""
     root = RealDirectory(data_dir)
-    state = read_state(root, FILE_NAME, RegistryState, format=FORMAT)
+    state = read_state(root, FILE_NAME, RegistryState, format=FEATURE_LEVEL)
     opened = open_data_directory(root, cluster_id=None, broker_id=BrokerId(0), rng=random.Random(1))
     opened.join_cluster("c", BrokerId(7))
     opened.close()

@@ -10,7 +10,7 @@ import pytest
 
 from ringlog.broker.cluster.adoption import ADOPTED_NAME, adopt, delete_stale_cache
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
-from ringlog.registry.features import check_brokers
+from ringlog.registry.features import FEATURE_LEVEL, REGISTERED_VERSION, check_brokers
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import (
     Assignment,
@@ -20,7 +20,7 @@ from ringlog.registry.model import (
     TopicInfo,
     TopicState,
 )
-from ringlog.registry.standalone import FILE_NAME, FORMAT
+from ringlog.registry.standalone import FILE_NAME
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.fs.state_file import write_state
@@ -53,8 +53,8 @@ class Cluster:
     def view(self) -> RegistryState:
         return self.state
 
-    def require_feature_level(self, feature) -> None:
-        check_brokers(self.brokers, feature)
+    def require_feature_level(self, action) -> None:
+        check_brokers(self.brokers, FEATURE_LEVEL, action)
 
     def membership(self) -> Membership:
         trouble = "" if self.connected else "ZooKeeper is not responding"
@@ -84,7 +84,7 @@ def stand_alone(directory: Directory, *topics: TopicInfo) -> None:
         directory, cluster_id="alone", broker_id=BrokerId(0), rng=random.Random(1)
     )
     state = RegistryState(5, {row.name: row for row in topics})
-    write_state(directory, FILE_NAME, state, format=FORMAT)
+    write_state(directory, FILE_NAME, state, format=1)
     for row in topics:
         if row.config.get("storage") == "memory":
             continue
@@ -244,7 +244,7 @@ def test_unfinished_topic_is_reported_instead_of_its_missing_directories(
     disk: SimulatedDisk,
 ) -> None:
     half = msgspec.structs.replace(topic("half"), state=TopicState.CREATING)
-    write_state(disk.directory(), FILE_NAME, RegistryState(1, {"half": half}), format=FORMAT)
+    write_state(disk.directory(), FILE_NAME, RegistryState(1, {"half": half}), format=1)
     assert_refused(disk, Cluster(), "topic half was being created")
 
 
@@ -399,12 +399,11 @@ def test_old_registry_file_stays_renamed_after_a_power_cut(disk: SimulatedDisk) 
     assert (after.exists(FILE_NAME), after.exists(ADOPTED_NAME)) == (False, True)
 
 
-@pytest.mark.parametrize(("level", "old", "new"), [(2, "0.1.0", "0.2.0"), (3, "0.2.0", "9+level3")])
-def test_directory_is_adopted_only_if_all_brokers_support_its_level(disk, level, old, new) -> None:
-    write_state(disk.directory(), FILE_NAME, RegistryState(), format=level)
+def test_directory_is_adopted_only_if_all_brokers_support_its_level(disk) -> None:
+    write_state(disk.directory(), FILE_NAME, RegistryState(), format=FEATURE_LEVEL)
     cluster = Cluster()
-    cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version=old),)
-    with pytest.raises(RegistryRefused, match=f"cannot adopt .* release {old}: 2"):
+    cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version="0.11.0+level11"),)
+    with pytest.raises(RegistryRefused, match=r"cannot adopt .* release 0\.11\.0: 2"):
         run(disk.directory(), cluster)
-    cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version=new),)
+    cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version=REGISTERED_VERSION),)
     assert run(disk.directory(), cluster).identity.registry is RegistryKind.ZOOKEEPER

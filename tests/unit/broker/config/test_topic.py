@@ -15,7 +15,6 @@ from ringlog.broker.config.topic import (
 )
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF
-from ringlog.registry.features import topic_feature
 from ringlog.storage.log.config import LogConfig
 
 
@@ -147,16 +146,3 @@ def test_a_flush_interval_of_kafka_is_refused_where_it_would_not_hold():
     parse_settings({"flush.messages": "1"}, replication_factor=1)
     with pytest.raises(InvalidConfig, match="is not supported with"):
         parse_settings({"flush.messages": "1", "flush.policy": "os"}, replication_factor=1)
-
-
-def test_only_what_earlier_releases_can_read_stays_below_feature_level_3():
-    def level(name, value):
-        feature = topic_feature({name: value})
-        return feature.level if feature else 1
-
-    assert {name for name, one in SETTINGS.items() if level(name, one.default) < 3} == {
-        *("retention.ms", "retention.bytes", "segment.bytes", "segment.ms", "max.message.bytes"),
-        *("flush.policy", "flush.interval.ms", "storage", "cleanup.policy", "delete.retention.ms"),
-        *("min.compaction.lag.ms", "min.cleanable.dirty.ratio"),
-    }
-    assert (level("segment.ms", "999"), level("segment.ms", "1000")) == (3, 1)

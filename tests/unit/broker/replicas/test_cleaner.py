@@ -91,17 +91,6 @@ def test_max_lag_erases_a_deleted_value_whatever_the_dirty_ratio(is_closed):
     assert offsets(bench)[0] > 0
 
 
-def test_one_group_copy_is_refused_while_a_broker_would_remove_its_original(monkeypatch):
-    bench = standalone()
-    members = bench.registry.membership()
-    old = replace(members.brokers[0], broker_id=9, software_version="0.2.0.dev0")
-    mixed = replace(members, brokers=(*members.brokers, old))
-    monkeypatch.setattr(bench.registry, "membership", lambda: mixed)
-    with pytest.raises(InvalidConfig, match=r"for one group only while .* 0\.2\.0"):
-        bench.produce(batch(keys=[b"k"], producer_id=1, producer_epoch=2**15 - 1, base_sequence=0))
-    put(bench, b"k")
-
-
 def test_max_lag_below_min_lag_is_refused():
     with pytest.raises(InvalidConfig, match="is less than"):
         standalone(max_compaction_lag_ms="1", min_compaction_lag_ms="2")

@@ -76,7 +76,7 @@ def test_hung_leader_is_replaced_within_an_election_timeout_and_notices_its_stal
     assert not hung.core.partitions.topics["t"].slots[0].partition.is_ready
 
 
-def test_group_stays_awake_if_a_broker_sends_no_heartbeats_like_an_older_version():
+def test_group_stays_awake_if_a_broker_sends_no_heartbeats():
     cluster = sleeping_cluster()
     epoch = cluster.partition_on(1).leader_epoch
     cluster.bench(3).core.raft_links.heartbeats.stop()

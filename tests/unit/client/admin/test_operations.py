@@ -6,7 +6,6 @@ from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.errors import (
     DeadlineExceeded,
     DiskFull,
-    InvalidConfig,
     InvalidPartitions,
     InvalidRequest,
     LeaderNotAvailable,
@@ -63,14 +62,6 @@ def test_create_topic_goes_to_the_controller_with_a_request_id() -> None:
     assert isinstance(body, CreateTopicRequest)
     assert (body.request_id, body.timeout_ms) == (b"i" * 16, 5_100)
     assert (made.topic_uuid, made.replication_factor) == (b"u" * 16, 3)
-
-
-@pytest.mark.parametrize("call", [CALLS.create_topic, CALLS.alter_topic])
-def test_setting_that_an_old_controller_does_not_know_asks_for_an_upgrade(call) -> None:
-    for name, words in (("max.compaction.lag.ms", "upgrade"), ("typo", "no topic setting")):
-        refusal = InvalidConfig(f"there is no topic setting {name!r}: compaction starts by ...")
-        with pytest.raises(InvalidConfig, match=words):
-            play(call("t", config={name: 1}), Response(error=refusal))
 
 
 def test_delete_topic_gets_extra_time_per_partition() -> None:

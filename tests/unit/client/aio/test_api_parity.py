@@ -122,7 +122,7 @@ def test_parameters_defaults_and_return_types_match(sync: type, async_cls: type)
 
 @PAIRS
 def test_methods_that_may_wait_are_coroutines(sync: type, async_cls: type) -> None:
-    at_once = NEVER_AWAITED.get(async_cls, set()) | {"on_forked", "__aiter__"}
+    at_once = NEVER_AWAITED.get(async_cls, set()) | {"__aiter__"}
     for name, method in surface(async_cls).items():
         if inspect.isfunction(method):
             assert inspect.iscoroutinefunction(method) == (name not in at_once), name

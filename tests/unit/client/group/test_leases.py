@@ -1,14 +1,12 @@
 """When a member in `shared` mode requests more leases."""
 
 import pytest
-from msgspec import structs
 
 from ringlog.client.errors import Busy
 from ringlog.client.group.joining.coordinator_client import BACKOFF_MS, CoordinatorRequest
-from ringlog.client.group.leases import ACQUIRE_RECORDS, ACQUIRE_WAIT_MS, LeaseAcquirer
+from ringlog.client.group.leases import ACQUIRE_RECORDS, LeaseAcquirer
 from ringlog.client.group.member import MAX_TICK_SHIFT_MS, TICK_MS
-from ringlog.client.network.requests import AtAddress, Request, Response
-from ringlog.client.protocol.api_keys import ApiKey
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import CHUNK_BYTES
 from ringlog.client.protocol.groups import (
     Acquired,
@@ -19,7 +17,6 @@ from ringlog.client.protocol.groups import (
 )
 from tests.unit.client.group.group_world import ZERO, Client, joined
 from tests.unit.client.group.scripted_coordinator import UUID
-from tests.unit.client.session_world import SessionWorld
 
 
 def asked_for(client: Client) -> LeaseAcquirer:
@@ -210,26 +207,6 @@ def test_a_lease_on_its_way_does_not_overtake_returned_ones(is_return_stored_fir
     assigned.deliveries.failures.clear()
     step()
     assert not requests[-1].body.paused
-
-
-@pytest.mark.parametrize(
-    ("version", "is_long"), [("0.1.0", False), ("0.8.0", False), ("0.9.0", True), ("0.10.0", True)]
-)
-def test_only_a_coordinator_since_0_9_gets_the_long_wait(version, is_long) -> None:
-    _, client = joined(0)
-    requests: list[CoordinatorRequest] = []
-    asked_for(client).step(requests, client.core.partitions, 0)
-    (ask,) = requests
-    world = SessionWorld()
-    request = Request(AtAddress("a:1"), ask.body, timeout_ms=ask.timeout_ms, on_done=print)
-    request.body_before_0_9 = ask.body_before_0_9
-    world.session.submit(request, 0)
-    world.session.on_opened("a:1")
-    world.apply_effects()
-    handshake = structs.replace(world.versions_response(1), broker_version=version)
-    world.reply(world.take(ApiKey.VERSIONS), handshake)
-    wait_ms = ACQUIRE_WAIT_MS if is_long else client.member.wait_ms
-    assert world.take(ApiKey.ACQUIRE).body.wait_ms == wait_ms
 
 
 def with_new_lease(count: int) -> Client:

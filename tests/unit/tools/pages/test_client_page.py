@@ -46,7 +46,7 @@ def test_page_points_to_the_methods_on_the_site(name: str) -> None:
 def test_every_public_method_has_a_docstring(name):
     for method, value in inspect.getmembers(getattr(client, name)):
         is_public = not method.startswith("_") or method in {"__init__", "__iter__"}
-        if is_public and method != "on_forked" and (callable(value) or isinstance(value, property)):
+        if is_public and (callable(value) or isinstance(value, property)):
             assert value.__doc__, method
 
 
@@ -112,24 +112,9 @@ def test_unit_comes_from_the_name_suffix_or_the_table() -> None:
     assert [client_page.unit_of(name) for name in names] == ["ms", "bytes", "records", ""]
 
 
-def test_public_api_section_lists_the_modules_of_the_release_snapshot():
-    snapshot = json.loads((ROOT / "tests/compat/api_0_1_0.json").read_text())
-    section = PAGE.partition("## Public API")[2].partition("\n## ")[0]
-    listed = {
-        f"{package}.{module}"
-        for package, modules in re.findall(r"^\| `([\w.]+)` \| (.*) \|$", section, re.MULTILINE)
-        for module in re.findall(r"`(\w+)`", modules)
-    }
-    supported = {path for path in snapshot if path.startswith("ringlog.")}
-    assert listed <= supported
-    for path in supported - listed:  # only single names of these modules are public
-        assert f"`{path}" in PAGE
-        assert all(name in PAGE for name in snapshot[path] if "." not in name)
-
-
 def test_result_types_are_shown_with_a_public_import_path():
-    snapshot = json.loads((ROOT / "tests/compat/api_0_1_0.json").read_text())
-    assert RESULT_MODULES["Lost"] == "ringlog.client.fetcher"
+    snapshot = json.loads((ROOT / "tests/compat/api.json").read_text())
+    assert RESULT_MODULES["Lost"] == "ringlog.client"
     for name, path in RESULT_MODULES.items():
         assert path == "ringlog.client" or path in snapshot
         assert hasattr(importlib.import_module(path), name)

@@ -6,7 +6,6 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from ringlog.broker.groups import internal_topics
 from ringlog.broker.groups.dead_letters.writer import (
     INITIAL_BACKOFF_MS,
     MAX_BACKOFF_MS,
@@ -14,7 +13,6 @@ from ringlog.broker.groups.dead_letters.writer import (
     _Copier,
 )
 from ringlog.broker.groups.heartbeats import HEALTH_AGE_MS
-from ringlog.broker.groups.service import BACKLOG_RECORDS, RAISE_INTERVAL_MS
 from ringlog.broker.groups.state.commands import CopyNumbered
 from ringlog.client.errors import (
     DiskFull,
@@ -27,8 +25,6 @@ from ringlog.client.errors import (
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
-from ringlog.registry.errors import FeatureRefused
-from ringlog.registry.features import DEAD_LETTER_BATCHES
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.records.gaps import gap_batch
@@ -50,10 +46,8 @@ DLQ = f"{TOPIC}.{GROUP}.dlq"
 class World:
     """A broker with a group member. `tamper` can change what the coordinator's requests do."""
 
-    def __init__(self, batches=3, size=10, *, is_upgraded=True, **settings):
+    def __init__(self, batches=3, size=10, **settings):
         self.bench, self.client, self.topic_uuid = group_broker(1, **settings)
-        if is_upgraded:
-            self.bench.registry.require_feature_level(DEAD_LETTER_BATCHES)
         for _ in range(batches):
             fill(self.bench, size)
         self.user = ScriptedMember(self.bench)
@@ -107,10 +101,6 @@ class World:
         self.bench.advance(HEALTH_AGE_MS)
         return described(self.bench).why
 
-    @property
-    def level(self):
-        return self.bench.registry.membership().feature_level
-
 
 def test_records_with_different_reasons_share_one_write():
     world = World()
@@ -133,45 +123,9 @@ def test_records_with_different_reasons_share_one_write():
         )
 
 
-def test_only_a_backlog_raises_the_feature_level():
-    world = World(1, BACKLOG_RECORDS + 3, is_upgraded=False)
-    world.reject(range(3))
-    assert ([header.record_count for header in world.writes], world.level) == ([1, 1, 1], 1)
-    world.reject(range(3, BACKLOG_RECORDS + 3))
-    assert (len(world.writes), world.level) == (5, 3)
-    assert world.copied() == list(range(BACKLOG_RECORDS + 3))
-
-
-@pytest.mark.parametrize("is_allowed", [True, False])
-def test_backlog_after_an_upgrade_keeps_rollback_possible(monkeypatch, caplog, is_allowed):
-    with monkeypatch.context() as patch:
-        patch.setattr(internal_topics, "GROUPS_REQUEST_ID", b"ringlog __groups")  # as in 0.2.0
-        world = World(1, BACKLOG_RECORDS, is_upgraded=False, auto_raise_feature_level=is_allowed)
-    world.reject(range(BACKLOG_RECORDS))
-    assert world.copied() == list(range(BACKLOG_RECORDS))
-    assert world.level == (3 if is_allowed else 1)
-    assert caplog.text.count("set auto_raise_feature_level") == (0 if is_allowed else 1)
-
-
 def test_no_batch_gets_the_epoch_of_a_one_group_redrive():
     copier = _Copier(SimpleNamespace(runtime=None, rng=Random(0)), None, (GROUP, b"", 0))
     assert max(copier._new_numbers().producer_epoch for _ in range(2**15)) < ONE_GROUP_EPOCH
-
-
-def test_records_are_copied_singly_while_an_old_broker_remains(monkeypatch, caplog):
-    def refuse(_feature):
-        raise FeatureRefused("broker 2 is old")
-
-    world = World(2, BACKLOG_RECORDS, is_upgraded=False)
-    with monkeypatch.context() as patch:
-        patch.setattr(world.bench.registry, "require_feature_level", refuse)
-        world.reject(range(BACKLOG_RECORDS))
-    assert {header.record_count for header in world.writes} == {1}
-    assert caplog.text.count("one at a time, which is slow: broker 2 is old") == 1
-    world.bench.clock_ms += RAISE_INTERVAL_MS
-    world.user.join()
-    world.reject(range(BACKLOG_RECORDS, 2 * BACKLOG_RECORDS))
-    assert (world.copied(), world.level) == (list(range(2 * BACKLOG_RECORDS)), 3)
 
 
 @pytest.mark.parametrize("is_stored", [True, False])

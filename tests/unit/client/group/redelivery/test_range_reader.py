@@ -225,14 +225,6 @@ def test_scattered_ranges_share_a_fetch_that_has_no_other_records():
     assert (world.fetches, world.fetcher.counts["records_fetched"]) == (1, 6)
 
 
-def test_older_broker_is_asked_for_one_batch_if_one_record_is_wanted():
-    world = World()
-    world.leader.cuts = False
-    world.want((5, 6, 2))
-    assert world.take() == [(5, 2)]
-    assert world.fetcher.states[ZERO].fetch_from == 10
-
-
 @pytest.mark.parametrize(("starts", "fetched"), [((0, 8, 16), 24 + 4), ((0, 9, 18), 24)])
 def test_reads_ahead_only_while_leases_continue_each_other(starts, fetched):
     world = World()

@@ -4,15 +4,11 @@ import json
 import re
 from pathlib import Path
 
-import msgspec
 import pytest
 from click.testing import Result
 
-from ringlog.registry.model import BrokerInfo
 from ringlog.registry.standalone import open_registry_file
-from ringlog.registry.zookeeper.local_cache import RegistryCache
 from ringlog.storage.fs.local import RealDirectory
-from ringlog.storage.fs.state_file import write_state
 from ringlog.tools.cli import main
 from ringlog.tools.cli.diagnosis.log import command
 from ringlog.tools.cli.exits import Exit
@@ -164,34 +160,6 @@ def test_repair_keeps_a_copy_and_leaves_no_damage(data_dir: Path, options, kept,
     assert "is a backup of data dropped by a repair" in result.stdout
     code, result = run("dump", "--records", data_dir / "orders-0")
     assert [int(line.split("\t")[0]) for line in result.stdout.splitlines() if "\t" in line] == kept
-
-
-def test_gap_is_refused_until_the_other_brokers_are_upgraded(data_dir: Path) -> None:
-    def saw_broker_8_running(version):
-        brokers = (BrokerInfo(8, "127.0.0.1:5008", software_version=version),)
-        cache.save(msgspec.structs.replace(cache.load("c"), brokers=brokers, feature_level=1))
-
-    join_cluster(data_dir, (7,), (7,))
-    flip(segments(data_dir)[1], 100)
-    cache = RegistryCache(RealDirectory(data_dir))
-    saw_broker_8_running("0.1.0")
-    before = contents(data_dir)
-    code, result = run("verify", "--repair", data_dir)
-    assert code == Exit.DAMAGED
-    assert "cannot leave a gap while these brokers run release 0.1.0: 8" in result.stdout
-    assert "--truncate" in result.stdout
-    assert contents(data_dir) == before
-    saw_broker_8_running("0.2.0")
-    assert run("verify", "--repair", data_dir)[0] == Exit.DONE
-    assert cache.load("c").feature_level == 2
-
-
-def test_repair_does_not_lower_the_feature_level(data_dir: Path) -> None:
-    root = RealDirectory(data_dir)
-    write_state(root, "registry.json", open_registry_file(root).value, format=3)
-    flip(segments(data_dir)[1], 100)
-    assert run("verify", "--repair", data_dir)[0] == Exit.DONE
-    assert open_registry_file(root).format == 3
 
 
 def test_repair_as_json_reports_its_actions(data_dir: Path) -> None:

@@ -10,8 +10,8 @@ from uuid import UUID
 import msgspec
 import pytest
 
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import Moving, RegistryState
-from ringlog.registry.standalone import FORMAT
 from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
 from ringlog.registry.zookeeper.local_cache import CachedRegistry
 from ringlog.storage.errors import DirectoryInUse, WrongDirectory
@@ -111,22 +111,22 @@ def _swap(one: Path, other: Path) -> None:
 
 def test_partition_with_a_different_topic_uuid_is_damage(data_dir: Path) -> None:
     path = data_dir / "registry.json"
-    state = read_state(RealDirectory(data_dir), path.name, RegistryState, format=FORMAT)
+    state = read_state(RealDirectory(data_dir), path.name, RegistryState, format=FEATURE_LEVEL)
     again = msgspec.structs.replace(state.topics["orders"], topic_uuid=b"n" * 16)
     state = RegistryState(2, {"orders": again})
-    write_state(RealDirectory(data_dir), path.name, state, format=FORMAT)
+    write_state(RealDirectory(data_dir), path.name, state, format=FEATURE_LEVEL)
     assert root_findings(data_dir) == [(Severity.DAMAGE, "orders-0/partition.json")]
 
 
 def test_partition_not_in_the_registry_is_reported(data_dir: Path) -> None:
-    write_state(RealDirectory(data_dir), "registry.json", RegistryState(), format=FORMAT)
+    write_state(RealDirectory(data_dir), "registry.json", RegistryState(), format=FEATURE_LEVEL)
     assert root_findings(data_dir) == [(Severity.HARMLESS, "orders-0")]
     (data_dir / "orders-0").rename(data_dir / f"orders-0.{UUID(int=1).hex}.deleted")
     assert root_findings(data_dir) == [(Severity.HARMLESS, f"orders-0.{UUID(int=1).hex}.deleted")]
 
 
 def test_votes_kept_from_a_moved_replica_are_not_damage(data_dir: Path) -> None:
-    write_state(RealDirectory(data_dir), "registry.json", RegistryState(), format=FORMAT)
+    write_state(RealDirectory(data_dir), "registry.json", RegistryState(), format=FEATURE_LEVEL)
     name = f"orders-0.{UUID(int=1).hex}.left"
     (data_dir / "orders-0").rename(data_dir / name)
     assert root_findings(data_dir) == [(Severity.HARMLESS, name)]
