@@ -23,7 +23,7 @@ from unittest import mock
 import click
 import kombu
 
-from ringlog.broker.config import BrokerConfig, setting_names
+from ringlog.broker.config.broker import BrokerConfig, setting_names
 from ringlog.broker.metrics.catalogue import METRICS, PREFIX
 from ringlog.client import Admin, Consumer
 from ringlog.services.console import app

@@ -254,8 +254,6 @@ def _default(owner: Callable[..., object], name: str) -> str:
 
 
 def _shown(value: object) -> str:
-    if value is group_config.MAX_PAUSE_MS:  # passing the same number has another effect
-        return "not set"
     return f"{value:,}" if type(value) is int else f"`{value!r}`"
 
 

@@ -72,7 +72,7 @@ class ScriptedBroker:
         self.logs: dict[tuple[str, int], list[Record]] = {}
         self.log_starts: dict[tuple[str, int], int] = {}
         self._offsets_by_sequence = {}
-        self.version = "0.1.0"
+        self.version = "1.0.0"
         self.apis = {int(key): (api.min_version, api.max_version) for key, api in APIS.items()}
         self._context = zmq.Context()
         self._poller = zmq.Poller()

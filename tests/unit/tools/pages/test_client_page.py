@@ -116,7 +116,7 @@ def test_result_types_are_shown_with_a_public_import_path():
     snapshot = json.loads((ROOT / "tests/compat/api.json").read_text())
     assert RESULT_MODULES["Lost"] == "ringlog.client"
     for name, path in RESULT_MODULES.items():
-        assert path == "ringlog.client" or path in snapshot
+        assert name in client.__all__ or path in snapshot
         assert hasattr(importlib.import_module(path), name)
 
 

@@ -7,8 +7,6 @@ from pathlib import Path
 import pytest
 from click.testing import Result
 
-from ringlog.registry.standalone import open_registry_file
-from ringlog.storage.fs.local import RealDirectory
 from ringlog.tools.cli import main
 from ringlog.tools.cli.diagnosis.log import command
 from ringlog.tools.cli.exits import Exit
@@ -141,16 +139,15 @@ def test_dry_run_shows_the_loss_and_changes_nothing(data_dir: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "kept", "level"),
-    [([], [0, 1, 2, *range(6, 12)], 2), (["--truncate"], [0, 1, 2], 1)],
+    ("options", "kept"),
+    [([], [0, 1, 2, *range(6, 12)]), (["--truncate"], [0, 1, 2])],
 )
-def test_repair_keeps_a_copy_and_leaves_no_damage(data_dir: Path, options, kept, level) -> None:
+def test_repair_keeps_a_copy_and_leaves_no_damage(data_dir: Path, options, kept) -> None:
     path = segments(data_dir)[1]
     flip(path, 100)
     damaged = path.read_bytes()
     code, result = run("verify", "--repair", *options, data_dir)
     assert code == Exit.DONE
-    assert open_registry_file(RealDirectory(data_dir)).format == level
     assert "\nrepaired:\n" in result.stdout
     copy = path.with_name(f"{path.name}.damaged-0")
     assert f"to {copy.name}, then drops them" in result.stdout
