@@ -41,6 +41,7 @@ MODULES = """
 """
 OTHER_NAMES = {
     "ringlog": ["init", "shutdown"],
+    "ringlog.client.record": ["Origin"],
     "ringlog.tools.cli": ["main"],
 }
 PROTOCOL_METHODS = """

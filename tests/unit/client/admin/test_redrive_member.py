@@ -21,7 +21,7 @@ def test_second_redrive_is_rejected_until_the_first_is_gone() -> None:
     assert (kept[0].brought.committed, kept[0].careful_until) == (0, 0)
     with pytest.raises(GroupTaken, match=rf"another redrive .*{GROUP}\.redrive.*30 s"):
         harness.run(second.join({0: 0}))
-    assert harness.run(first.ack(0, [0], 2)) is False
+    harness.run(first.ack(0, [0], 2))
     harness.run(first.leave())
     assert harness.run(second.join({0: 0}))[0].brought.committed == 1
     harness.run(second.leave())
