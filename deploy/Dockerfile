@@ -1,5 +1,5 @@
 # Build from the root of the repository:  docker build -f deploy/Dockerfile -t ringlog .
-# The slim image has no compiler for the C extension.
+# The slim image has no C compiler.
 FROM python:3.11 AS build
 COPY . /source
 RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir "/source[console,s3,schemas]"

@@ -213,21 +213,44 @@ uv_install() (
         --reinstall-package ringlog "$@" >&2
 )
 
-# Print a fingerprint of the packaging configuration and the C sources. If it changes, ringlog is
-# reinstalled. It also changes when the tests gain a compiler, because they then need the extension.
+has_compiler() { [[ ! "${TEST_MISSING_PACKAGES:-}" =~ gcc|libc6-dev|python3-dev ]]; }
+
+# Let all clones and both kinds of install share the compiled modules, and drop the unused ones.
+share_build_cache() {
+    [ -z "${RINGLOG_BUILD_CACHE:-}" ] && own_directory "$SCRATCH/../compiled" || return 0
+    export RINGLOG_BUILD_CACHE="$SCRATCH/../compiled"
+    find "$RINGLOG_BUILD_CACHE" -type f -mtime +30 -delete 2>/dev/null || true
+}
+
+is_compiled() {
+    RINGLOG_PURE_PYTHON="" "$VENV/bin/python" -IB -c \
+        'from ringlog.speedups import COMPILED; raise SystemExit(not COMPILED)' 2>/dev/null
+}
+
+# Bring the compiled modules of an editable install up to date. Only the changed ones are compiled.
+compile_changes() {
+    has_compiler && ! is_compiled || return 0
+    say "compiling the changed modules"
+    (cd "$ROOT" && "$VENV/bin/python" setup.py --quiet build_ext --inplace >&2) && is_compiled ||
+        fail "the modules that setup.py lists did not compile" "see the messages above"
+}
+
+# Print a fingerprint of the packaging configuration. If it changes, ringlog is reinstalled. It also
+# changes when the tests gain a compiler, because they then need the compiled modules.
 installation_stamp() {
     local suffix=""
-    [[ ! "${TEST_MISSING_PACKAGES:-}" =~ gcc|libc6-dev|python3-dev ]] || suffix=" uncompiled"
+    has_compiler || suffix=" uncompiled"
     printf '%s %s %s%s\n' "$1" "$ROOT" \
-        "$(cat "$ROOT"/{setup.cfg,setup.py,pyproject.toml} "$ROOT"/ringlog/speedups/*.[ch] | cksum)" \
+        "$(cat "$ROOT"/{setup.cfg,setup.py,pyproject.toml} | cksum)" \
         "$suffix"
 }
 
 # Write the files needed for an installation as a tar stream. They are listed explicitly, because
 # the clone may also hold files that change during the copy, such as a running broker's data.
 pack_sources() {
-    tar -C "$ROOT" --exclude=__pycache__ --exclude='*.so' -cf - pyproject.toml setup.cfg setup.py \
-        README.md LICENSE ringlog archive broker client registry replication services storage tools
+    tar -C "$ROOT" --exclude=__pycache__ --exclude='*.so' --exclude='sources.*.txt' -cf - \
+        pyproject.toml setup.cfg setup.py MANIFEST.in README.md LICENSE \
+        ringlog archive broker client registry replication services storage tools
 }
 
 # Install from a copy of the sources, because pip writes build/ and egg-info next to them. The clone
@@ -254,10 +277,15 @@ prepare_environment() {
     unset RINGLOG_VENV RINGLOG_PYTHON
     # If RINGLOG_VENV already contains ringlog, use it unchanged.
     [ -z "$named" ] || [ ! -x "$VENV/bin/ringlog" ] || return 0
+    share_build_cache
     stamp="$VENV/ringlog-installed"
     copied="$(installation_stamp "$kind copy") $(pack_sources | cksum)"
     case "$(cat "$stamp" 2>/dev/null)" in
-    "$(installation_stamp test)" | "$copied") return 0 ;;
+    "$copied") return 0 ;;
+    "$(installation_stamp test)")
+        compile_changes
+        return 0
+        ;;
     "$(installation_stamp test) uncompiled") [ "$kind" = test ] || return 0 ;;
     esac
     rm -f "$stamp"
@@ -270,6 +298,7 @@ prepare_environment() {
             pip_install --no-compile --editable "$ROOT[test]"
         }
         installation_stamp test >"$stamp"
+        compile_changes # the install succeeds even if the C compiler fails
         return 0
     else
         install_copy "[test]"

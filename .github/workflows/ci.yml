@@ -103,7 +103,7 @@ jobs:
           name: wheels-${{ matrix.runner }}
           path: wheelhouse
       - run: grep -E '^ +(duckdb|gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
-      - run: pip install wheelhouse/*-abi3-*.whl -r tests.txt
+      - run: pip install wheelhouse/*-cp312-*.whl -r tests.txt
       - run: rm -r ringlog # or Python would import the sources
       - run: python -m tests.compat.platforms.client_tests -q
 
@@ -132,9 +132,9 @@ jobs:
           name: wheels-ubuntu-24.04
           path: wheelhouse
       - run: rm -r ringlog # or Python would import the sources
-      - run: pip install --no-deps wheelhouse/*-abi3-musllinux*.whl
+      - run: pip install --no-deps wheelhouse/*-cp312-musllinux*.whl
       - run: pip install click cramjam crc32c kazoo msgspec prometheus-client pyzmq rich 'backports.zstd; python_version < "3.14"'
-      - run: python -c 'import ringlog.speedups._c, ringlog.broker.server' && ringlog --version
+      - run: python -c 'import ringlog.broker.server; assert ringlog.speedups.COMPILED' && ringlog --version
       - run: grep -E '^ +(gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
       - run: apk add gcc musl-dev && pip install lz4 -r tests.txt
       # DuckDB has no wheels for musl.

@@ -28,6 +28,7 @@ CLIENT_VARIABLES = frozenset(
     PREFIX + name
     for name in (
         "BOOTSTRAP_SERVERS",
+        "BUILD_CACHE",
         "CLIENT_RACK",
         "CREDENTIALS",
         "DEBUG",

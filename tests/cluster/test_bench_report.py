@@ -63,12 +63,12 @@ def test_a_page_says_if_its_figures_are_without_the_c_extension(report, tmp_path
     environment = os.environ | {"RINGLOG_PURE_PYTHON": "1"}
     subprocess.run([sys.executable, "-m", "ringlog", *words], env=environment, check=True)
     assert report("", "--page", page) == Exit.DONE  # from the saved results
-    assert "without the C extension" in page.read_text()
+    assert "with uncompiled code" in page.read_text()
 
     saved = json.loads((tmp_path / "out/delivery.json").read_text())
-    (tmp_path / "out/delivery.json").write_text(json.dumps({**saved, "codec": "C extension"}))
+    (tmp_path / "out/delivery.json").write_text(json.dumps({**saved, "codec": "compiled"}))
     assert report("", "--page", page) == Exit.DONE
-    assert "without the C extension" not in page.read_text()
+    assert "with uncompiled code" not in page.read_text()
 
 
 def test_a_report_without_kafka_fails(report, tmp_path, monkeypatch, capsys):

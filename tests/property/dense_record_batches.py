@@ -13,7 +13,7 @@ import msgspec
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import HEADER_SIZE, MAX_RECORD_COUNT, pack_header, read_header
 from ringlog.storage.records.codec import MAX_HEADER_COUNT, decode_records, encode_batch
-from ringlog.storage.records.varint import encode_varint
+from tests.fixtures.varints import encode_varint
 
 REFUSALS = (CorruptBatch,)
 

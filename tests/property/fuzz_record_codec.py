@@ -24,7 +24,7 @@ from ringlog.storage.records.batch import (
     read_header,
 )
 from ringlog.storage.records.codec import decode_records, encode_batch
-from ringlog.storage.records.varint import encode_varint
+from tests.fixtures.varints import encode_varint
 
 REFUSALS = (CorruptBatch,)
 LIMIT_BYTES = 8 << 20

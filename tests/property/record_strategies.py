@@ -4,8 +4,8 @@ from hypothesis import strategies as st
 
 from ringlog.storage.records.codec import MAX_TIMESTAMP, Record
 from ringlog.storage.records.encoder import Header
-from ringlog.storage.records.varint import encode_varint
 from ringlog.storage.types import Offset
+from tests.fixtures.varints import encode_varint
 
 EDGE_SIZES = [0, 1, 57, 58, 63, 64, 127, 128, 2047, 2048, 8191, 8192, 70_000]
 

@@ -2,10 +2,12 @@
 
 import importlib.util
 import os
+import runpy
 import shutil
 import subprocess
 import sys
 import venv
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 
 import pytest
@@ -16,7 +18,8 @@ from tests.repo.source_tree import LAYERS, ROOT, files
 
 FOLDERS = (*LAYERS, "services", "tools")
 LINKS = {f"ringlog/{name}" for name in FOLDERS}
-EXTENSION = "ringlog/speedups/_c.abi3.so"
+BUILD_CACHE = os.environ.get("RINGLOG_BUILD_CACHE")
+"""`tools/test` sets it, so that a test with the usual compiler need not compile anything."""
 
 
 def copy_tree(target: Path) -> Path:
@@ -39,10 +42,10 @@ def run(*words, cwd: Path, **variables: str) -> str:
     return done.stdout
 
 
-def pip_install(*arguments, cwd: Path, compiler: str = "no-compiler") -> None:
+def pip_install(*arguments, cwd: Path, compiler: str | None = "no-compiler") -> None:
     options = ("--no-deps", "--no-index", "--no-build-isolation", "--no-compile", "--no-cache-dir")
     pip = (sys.executable, "-m", "pip", "install", "--ignore-installed", *options)
-    run(*pip, *arguments, cwd=cwd, CC=compiler, CFLAGS="-O0")
+    run(*pip, *arguments, cwd=cwd, **{"CC": compiler} if compiler else {})
 
 
 def install(source, site: Path, **options) -> set[str]:
@@ -59,13 +62,15 @@ def install_editable(source: Path, environment: Path) -> Path:
 
 
 def expected_files() -> set[str]:
-    """Return the files that an install should have, apart from the C extension."""
+    """Return the files that an install should have, apart from the compiled modules."""
     return {
         f"ringlog/{name}"
         for name in files()
         if (name.split("/")[0] in FOLDERS and name.endswith(".py") and "/stubs/" not in name)
         or name.startswith("services/console/")
-    } | {n for n in files() if n.startswith("ringlog/") and not n.endswith((".c", ".h"))} - LINKS
+    } | {
+        n for n in files() if n.startswith("ringlog/") and not n.endswith((".pxd", ".pyx"))
+    } - LINKS
 
 
 @pytest.fixture
@@ -77,9 +82,9 @@ def source(tmp_path):
 def test_zip_installed_without_a_compiler_runs_the_main_job(source, tmp_path):
     site = tmp_path / "site"
     assert install(shutil.make_archive(str(source), "zip", source), site) == expected_files()
-    describe = "import ringlog.speedups; print(ringlog.speedups.describe())"
+    describe = "import ringlog.speedups; print(ringlog.speedups.slowness_warning())"
     shown = run(sys.executable, "-S", "-c", describe, cwd=site)
-    assert shown == "pure Python: the C extension was not built\n"
+    assert "slower, because it was not compiled for this Python; install a C compiler" in shown
     ringlog = ("env", f"PYTHONPATH={site}", str(site / "bin/ringlog"))
     broker = BrokerProcess(tmp_path, program=ringlog)
     broker.start()
@@ -96,13 +101,23 @@ def test_zip_installed_without_a_compiler_runs_the_main_job(source, tmp_path):
 
 
 @needs(*COMPILER)
-def test_sdist_installs_every_file_and_the_extension(source, tmp_path):
+def test_sdist_installs_every_file_and_the_compiled_modules(source, tmp_path):
     run(sys.executable, "-m", "build", "--sdist", "--no-isolation", cwd=source)
-    installed = install(*source.glob("dist/*"), tmp_path / "site", compiler="gcc")
-    assert installed == expected_files() | {EXTENSION}
+    installed = install(*source.glob("dist/*"), tmp_path / "site", compiler=None)
+    modules = runpy.run_path(str(ROOT / "setup.py"))["MODULES"]
+    compiled = {name.replace(".", "/") + EXTENSION_SUFFIXES[0] for name in modules}
+    assert installed == expected_files() | compiled
     (description,) = tmp_path.glob("site/ringlog-*.dist-info/WHEEL")
-    tag = "cp312-abi3" if sys.version_info >= (3, 12) else "cp311-cp311"
-    assert f"Tag: {tag}-" in description.read_text()
+    assert (
+        f"Tag: cp3{sys.version_info.minor}-cp3{sys.version_info.minor}-" in description.read_text()
+    )
+
+
+@needs(*COMPILER)
+def test_only_the_source_is_installed_if_one_module_does_not_compile(source, tmp_path):
+    with (source / "ringlog/speedups/native.pyx").open("a") as file:
+        file.write('cdef extern from "missing.h":\n    pass\n')
+    assert install(source, tmp_path / "site", compiler=None) == expected_files()
 
 
 @pytest.mark.long

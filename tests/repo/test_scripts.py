@@ -152,7 +152,7 @@ def test_user_without_packages_runs_the_other_tests_and_gets_the_install_command
     assert done.returncode == 0, done.stdout + done.stderr
     reason, totals, *untested, command = done.stdout.split("/reports\n")[-1].splitlines()
     assert "Not tested: clusters of real brokers, which need Java and ZooKeeper" in untested
-    assert any(line.startswith("Not tested: the C extension") for line in untested)
+    assert any(line.startswith("Not tested: the compiled modules") for line in untested)
     assert reason.startswith("skipped 1: needs default-jre-headless")
     assert totals.endswith(" passed, 0 failed, 1 skipped")
     assert "sudo apt-get install -y git openssl gcc " in command
@@ -168,6 +168,7 @@ def test_ringlog_is_reinstalled_once_when_a_compiler_arrives(tmp_path):
         source "$ROOT/tools/environment.bash"
         make_environment() { :; }
         uv_install() { false; }
+        is_compiled() { true; }
         pip_install() { echo "$*"; }
         prepare_environment test
     """

@@ -35,9 +35,9 @@ def test_the_client_tests_pass(wine):
     run_client_tests(wine, "-k", "not Berlin")
 
 
-def test_the_c_extension_compiles_and_works(windows_python, wine, broker, tmp_path):
+def test_the_modules_compile_and_work(windows_python, wine, broker, tmp_path):
     sources = copy_tree(tmp_path / "sources")
-    windows_python.compile_extension(sources)
+    windows_python.compile_modules(sources)
     wine.variables["PYTHONPATH"] = windows_path(sources)
     program = """
 from ringlog import BatchProducer, Consumer, speedups
@@ -53,7 +53,7 @@ with Consumer("t", group_id="g", value_deserializer="json") as consumer:
 assert handled == values
 print(speedups.describe())
 """
-    assert wine.run(program).startswith("C extension")
+    assert wine.run(program).startswith("compiled")
 
 
 def test_pytest_runs_and_only_the_fixtures_fail(wine):

@@ -9,10 +9,11 @@ Wine cannot show Windows' own TCP stack, NTFS, a real console, PowerShell or MSV
 
 import configparser
 import os
+import runpy
 import shutil
 import subprocess
 import sys
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 
 from packaging.requirements import Requirement
 
@@ -110,13 +111,20 @@ class WindowsPython:
         with subprocess.Popen([WINE, "cmd"], env=variables, **silent | {"stdin": subprocess.PIPE}):
             yield
 
-    def compile_extension(self, sources):
-        """Build the C extension in a copy of the sources."""
-        folder = sources / "ringlog/speedups"
-        downloads.run(
-            *(COMPILER, "-shared", "-O1", "-Wall", "-Werror", "-I", self.home / "include"),
-            *(*folder.glob("*.c"), self.home / "libs/python3.lib", "-o", folder / "_c.pyd"),
-        )
+    def compile_modules(self, sources):
+        """Build the compiled modules in a copy of the sources."""
+        setup, staged = runpy.run_path(str(ROOT / "setup.py")), sources / "build"
+        with chdir(sources):
+            setup["stage_sources"](staged)
+        library = self.home / f"libs/python{PYTHON_VERSION.replace('.', '')}.lib"
+        for module in setup["MODULES"]:
+            path = sources.joinpath(*module.split(".")[1:]).with_suffix(".pyd")
+            if not path.parent.is_dir():
+                path = sources / "ringlog" / path.relative_to(sources)
+            downloads.run(
+                *(COMPILER, "-shared", "-O1", "-DMS_WIN64", "-I", self.home / "include"),
+                *(setup["translate"](module, staged), library, "-o", path),
+            )
 
 
 if __name__ == "__main__":

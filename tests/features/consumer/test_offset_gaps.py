@@ -89,7 +89,7 @@ def test_seek_to_any_offset_continues_at_the_next_record(compacted, clients):
 
 
 @pytest.mark.parametrize(
-    "decoder", [pytest.param("C extension", marks=needs(*COMPILER)), "pure Python"]
+    "decoder", [pytest.param("compiled", marks=needs(*COMPILER)), "pure Python"]
 )
 def test_both_decoders_read_thinned_and_empty_batches(compacted, monkeypatch, decoder):
     monkeypatch.setenv("RINGLOG_PURE_PYTHON", "1" if decoder == "pure Python" else "")

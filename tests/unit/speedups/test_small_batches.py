@@ -1,8 +1,7 @@
-"""The compiled loops over small batches agree with Python, which takes one batch at a time."""
+"""The loops over small batches agree with the code that takes one batch at a time."""
 
 import contextlib
 import random
-import sys
 
 import pytest
 from msgspec.structs import replace
@@ -149,7 +148,3 @@ def test_a_joined_batch_is_limited_in_records_and_bytes():
     assert join(*map(single, range(20)), enough=16).header.record_count == 16
     large = [encode_batch([bytes(100_000)], base_offset=at, compression="zstd") for at in range(9)]
     assert join(*large).header.record_count == 3
-
-
-if __name__ == "__main__":  # for the run under the sanitizer
-    assert fuzz(int(sys.argv[1]), int(sys.argv[2]))

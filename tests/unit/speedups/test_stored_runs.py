@@ -17,7 +17,7 @@ from tests.faults.crash.log_harness import CONFIG
 from tests.fixtures.compaction import KeyedLog, batches_of, compact_log, records_of, run_passes
 from tests.unit.replication.follower_bench import FollowerBench, term_start
 from tests.unit.replication.raft_bench import at
-from tests.unit.speedups.test_runs import in_python
+from tests.unit.speedups.test_runs import batch_by_batch
 from tests.unit.speedups.test_small_batches import single
 
 
@@ -85,7 +85,7 @@ def history(seed):
 def test_appends_truncation_recovery_and_compaction_agree(seed):
     states, runs = history(seed)
     assert runs == 6
-    with in_python():
+    with batch_by_batch():
         assert history(seed) == (states, 0)
 
 

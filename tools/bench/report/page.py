@@ -43,7 +43,7 @@ def _codec_warnings(found: Result) -> list[str]:
     """A page never gets figures of the pure-Python code without this paragraph."""
     if not str(found.get("codec")).startswith("pure Python"):
         return []
-    return ["**Measured without the C extension, so an ordinary installation is faster.**"]
+    return ["**Measured with uncompiled code, so an ordinary installation is faster.**"]
 
 
 def _markdown(table: Table | str) -> str:
@@ -93,7 +93,7 @@ def draw(results: Mapping[str, Result], path: Path) -> None:
             continue
         caveat = "\n(Kafka was not fully warm)" if _warnings(results[step]) else ""
         if _codec_warnings(results[step]):
-            caveat += "\n(without the C extension)"
+            caveat += "\n(with uncompiled code)"
         for title, values in contest.charts(msgspec.convert(results[step], contest.PeersFigures)):
             if title.startswith(titles):
                 shown = {name: one for name, one in values.items() if _is_charted(name)}

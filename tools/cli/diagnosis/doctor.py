@@ -59,9 +59,12 @@ def command(bootstrap_servers: str | None, *, show_all: bool, as_json: bool) -> 
     addresses = bootstrap_addresses(bootstrap_servers, os.environ)
     checks = _run_checks(addresses)
     levels = {check.level for check in checks}
-    codec = f"Record codec of this installation: {speedups.describe()}"
+    slowness = speedups.slowness_warning()
+    codec = f"Record codec of this installation: {slowness or speedups.describe()}"
     if as_json:
         print_json([check._asdict() for check in checks])
+        if slowness:
+            click.echo(slowness, err=True)
     elif sys.stdout.isatty():
         backup = _backup_notes(bootstrap_servers) if Level.OK in levels else []
         print_checks([*checks, *backup], codec, show_all=show_all)

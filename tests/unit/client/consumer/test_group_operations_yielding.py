@@ -72,8 +72,7 @@ async def test_producer_returns_to_the_fast_path_when_work_is_fast_again(world: 
     async with AsyncBatchProducer(world.broker.address, linger_ms=60_000) as producer:
         await producer.send("t", b"slow")
         producer._next_yield_s = float("inf")
-        await producer.send("t", b"quick")
-        assert producer._plain_type is bytes
+        assert producer._append_now("t", b"quick", None, None, None, None) is not None
 
 
 @pytest.mark.parametrize("blocks", [False, True])

@@ -8,7 +8,6 @@ from contextlib import nullcontext
 import msgspec
 import pytest
 
-from ringlog import speedups
 from ringlog.client.consumer.record_decoder import (
     MAX_DECODED_BATCHES,
     QUICK_TAKE_MS,
@@ -371,7 +370,6 @@ def test_few_compressed_batches_stay_decoded_for_suspended_partitions() -> None:
     assert sorted(world.offsets()) == [4] * len(fetch_states) + [5] * len(fetch_states)
 
 
-@pytest.mark.skipif(not speedups.EXTENSION_LOADED, reason="only the C extension joins batches")
 def test_one_partition_fills_a_take_only_while_the_application_is_quick() -> None:
     world = FetchWorld(
         4, limits=LIMITS._replace(max_bytes=10**7, partition_bytes=10**6, buffer_bytes=10**8)

@@ -32,6 +32,11 @@ from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import encode_batch
 
 
+def try_append(send_path, topic, value, key, headers, partition, timestamp_ms):
+    found = send_path.appender.append(topic, value, key, headers, partition, timestamp_ms)
+    return send_path.to_add(topic, found) if type(found) is tuple else found
+
+
 def make_send_path(serializer: Serializer | None = None, **settings: int) -> SendPath:
     client = Client(ClientConfig(("a:1",)))
     client.post = lambda *_, **__: None  # type: ignore[method-assign]  # no thread
@@ -51,7 +56,7 @@ def record_of(key: bytes | None, size_bytes: int = 10) -> Record:
 
 
 def test_str_is_encoded_and_the_size_is_an_upper_bound() -> None:
-    record = make_send_path().try_append("t", "ü", b"k", {"a": "b"}, None, 7)
+    record = try_append(make_send_path(), "t", "ü", b"k", {"a": "b"}, None, 7)
     assert isinstance(record, Record)
     assert (record.value, record.key, record.headers) == (b"\xc3\xbc", b"k", (("a", b"b"),))
     assert record.timestamp_ms == 7
@@ -61,7 +66,7 @@ def test_str_is_encoded_and_the_size_is_an_upper_bound() -> None:
 def test_oversized_record_is_rejected() -> None:
     send_path = make_send_path(buffer_memory=1 << 20)
     with pytest.raises(RecordTooLarge, match="buffer_memory"):
-        send_path.try_append("t", b"x" * (2 << 20), None, None, None, None)
+        try_append(send_path, "t", b"x" * (2 << 20), None, None, None, None)
     send_path.agent.max_message_bytes = 500
     with pytest.raises(RecordTooLarge, match=r"max\.message\.bytes"):
         send_path.choose_partition(Topic("t", 1, [0]), Record(b"x" * 600, None, (), 0, 620), None)
@@ -104,7 +109,7 @@ def test_partition_is_explicit_or_derived_from_the_key() -> None:
 
 def take(send_path: SendPath, given: dict[str, Any]) -> Delivery | Record:
     nothing = dict.fromkeys(("key", "headers", "partition", "timestamp_ms"))
-    return send_path.try_append("t", **{**nothing, "value": b"v", **given})
+    return try_append(send_path, "t", **{**nothing, "value": b"v", **given})
 
 
 def opened(send_path: SendPath, given: dict[str, Any]) -> Delivery:
@@ -167,11 +172,6 @@ def test_forked_child_does_not_append_to_the_parents_batch(given: dict[str, Any]
     send_path.accumulator.on_forked(forked_error())
     assert isinstance(take(send_path, given), Record)
     assert batch.claimed() == 1
-
-
-def test_serializers_disable_the_fast_path() -> None:
-    send_path = make_send_path(lambda _: b"")
-    assert send_path.plain_type is not bytes
 
 
 def test_topic_is_registered_from_a_metadata_response() -> None:

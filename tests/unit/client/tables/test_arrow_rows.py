@@ -9,7 +9,6 @@ from uuid import UUID
 import pyarrow as pa
 import pytest
 
-from ringlog import speedups
 from ringlog.client import InvalidArgument
 from ringlog.client.tables.arrays import to_columns
 from ringlog.client.tables.arrow_rows import json_rows, key_bytes, timestamps_ms
@@ -53,12 +52,6 @@ FORMS = [
     (pa.map_(pa.string(), pa.int8()), [("a", 1), ("b", None)], {"a": 1, "b": None}),
     (pa.map_(pa.int8(), pa.string()), [(1, "a")], {"1": "a"}),
 ]
-
-
-@pytest.fixture(autouse=True, params=["as built", "pure Python"])
-def implementation(request, monkeypatch):
-    if request.param == "pure Python":
-        monkeypatch.setattr(speedups, "EXTENSION_LOADED", False)
 
 
 @pytest.mark.parametrize("kind", [pa.string(), pa.large_string(), pa.string_view()])

@@ -1,15 +1,25 @@
-"""Zigzag varints: known encodings, the lookup table and invalid input."""
+"""Zigzag varints, as a record's timestamp delta and offset delta: known encodings and bad input."""
 
 import pytest
+from msgspec.structs import replace
 
 from ringlog.storage.errors import CorruptBatch
-from ringlog.storage.records.varint import (
-    MAX_VARINT32_BYTES,
-    MAX_VARINT64_BYTES,
-    VARINTS,
-    encode_varint,
-    read_raw_varint,
-)
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.codec import Record, encode_batch
+from ringlog.storage.records.decoder import read_records
+from ringlog.storage.records.encoder import record_parts, varint_size
+
+HEADER = replace(read_header(encode_batch([None])), base_timestamp=0)
+
+
+def record_with(time="00", offset="00"):
+    fields = bytes.fromhex(f"00 {time} {offset} 01 01 00")
+    return bytes([2 * len(fields)]) + fields
+
+
+def decoded(data):
+    (record,) = read_records(data, Record, HEADER, 0, 0)
+    return record
 
 
 @pytest.mark.parametrize(
@@ -30,34 +40,24 @@ from ringlog.storage.records.varint import (
         (-(2**63), "ffffffffffffffffff01"),
     ],
 )
-def test_known_encodings(value: int, encoded: str) -> None:
-    assert encode_varint(value).hex() == encoded
-    raw, position = read_raw_varint(bytes.fromhex(encoded), 0, MAX_VARINT64_BYTES)
-    assert (raw >> 1) ^ -(raw & 1) == value
-    assert position == len(encoded) // 2
+def test_known_encodings(value, encoded):
+    assert b"".join(record_parts([None], None, [value], None)) == record_with(time=encoded)
+    assert decoded(record_with(time=encoded)).timestamp == value
+    assert varint_size(value) == len(encoded) // 2
 
 
-def test_table_matches_encode_varint() -> None:
-    assert len(VARINTS) == 8192
-    assert all(VARINTS[value] == encode_varint(value) for value in range(8192))
-
-
-def test_read_stops_after_the_varint() -> None:
-    assert read_raw_varint(b"\xff\x80\x01\x7f", 1, MAX_VARINT32_BYTES) == (128, 3)
-
-
-@pytest.mark.parametrize("size", [MAX_VARINT32_BYTES, MAX_VARINT64_BYTES])
-def test_unterminated_varint_is_rejected_at_the_length_limit(size: int) -> None:
+@pytest.mark.parametrize(("field", "size"), [("offset", 5), ("time", 10)])
+def test_unterminated_varint_is_rejected_at_the_length_limit(field, size):
     with pytest.raises(CorruptBatch, match=f"longer than {size} bytes"):
-        read_raw_varint(b"\x80" * 1000, 0, size)
+        decoded(record_with(**{field: "80" * 40}))
 
 
-@pytest.mark.parametrize(("encoded", "size"), [("ffffffff10", 5), ("ffffffffffffffffff02", 10)])
-def test_value_exceeding_the_bit_width_is_rejected(encoded: str, size: int) -> None:
+@pytest.mark.parametrize("fields", [{"offset": "ffffffff10"}, {"time": "ffffffffffffffffff02"}])
+def test_value_exceeding_the_bit_width_is_rejected(fields):
     with pytest.raises(CorruptBatch, match="wider"):
-        read_raw_varint(bytes.fromhex(encoded), 0, size)
+        decoded(record_with(**fields))
 
 
-def test_truncated_varint_raises_index_error() -> None:
-    with pytest.raises(IndexError):
-        read_raw_varint(b"\x80\x80", 0, MAX_VARINT32_BYTES)
+def test_varint_that_passes_the_end_of_its_record_is_rejected():
+    with pytest.raises(CorruptBatch):
+        decoded(bytes.fromhex("06 00 80 80"))

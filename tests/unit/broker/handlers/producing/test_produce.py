@@ -60,7 +60,7 @@ def test_small_requests_of_one_iteration_share_a_flush(bench: Bench) -> None:
     assert offsets == [0, 1, 2]
 
 
-@needs(*COMPILER)  # without the C extension, a worker checks the batch first
+@needs(*COMPILER)  # uncompiled, a worker checks the batch first
 def test_large_request_is_written_before_the_iteration_ends(bench: Bench) -> None:
     (reply,) = send_in_one_iteration(bench, batch(bytes(200_000)))
     bench.flush_one()

@@ -150,4 +150,4 @@ def test_invalid_address_is_a_usage_error(capsys: pytest.CaptureFixture[str]) ->
 
 def test_report_names_the_codec(capsys, broker):
     main(["doctor", "-b", broker.address])
-    assert capsys.readouterr().out.endswith(f"installation: {speedups.describe()}\n")
+    assert capsys.readouterr().out.endswith(f"ion: {speedups.slowness_warning() or 'compiled'}\n")

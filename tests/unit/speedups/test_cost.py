@@ -1,0 +1,62 @@
+"""In compiled code, a usual record causes no call of a Python function."""
+
+import sys
+from collections import Counter
+
+import pytest
+
+from ringlog import speedups
+from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client.consumer.time_slices import time_slice
+from ringlog.client.group.acks.in_flight_blocks import Block
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.storage.records.validation import check_some
+from ringlog.storage.types import TopicPartition
+
+pytestmark = pytest.mark.skipif(not speedups.COMPILED, reason="needs the compiled modules")
+
+COUNT = 4000
+ROWS = range(COUNT)
+
+
+def assert_few_calls(work):
+    """Fail if any Python function runs for as many as one record in ten."""
+    calls = Counter()
+
+    def note(frame, event, _):
+        calls[frame.f_code.co_qualname] += event == "call"
+
+    sys.setprofile(note)
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+    assert [name for name, count in calls.items() if count >= COUNT / 10] == []
+
+
+@pytest.mark.parametrize(
+    ("serializer", "value"), [(None, b"value"), (None, "text"), ("json", {"a": [1, 2.5, None]})]
+)
+def test_sends(broker, serializer, value):
+    with Admin(broker.address) as admin:
+        admin.create_topic("t")
+    with BatchProducer(broker.address, value_serializer=serializer, linger_ms=60_000) as producer:
+        headers = {"trace": "id"}
+        assert_few_calls(lambda: [producer.send("t", value, "key", headers) for _ in ROWS])
+        assert_few_calls(lambda: [producer.send("t", value, timestamp_ms=2**40) for _ in ROWS])
+        assert_few_calls(lambda: producer.send_many("t", [value] * COUNT, [b"key"] * COUNT))
+
+
+def test_validating_and_decoding():
+    batch = encode_batch([b"value"] * COUNT, headers=[[("n", b"%d" % n)] for n in ROWS])
+    assert_few_calls(lambda: check_some([memoryview(batch)]))
+    assert_few_calls(lambda: list(time_slice(iter(decode_records(batch)), None, 10**12)))
+
+
+def test_acks(broker):
+    where = TopicPartition("t", 0)
+    block = Block(where, 0, COUNT, attempt=1, serial=1, poll_batch=None, from_range_reader=False)
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        consumer._in_flight.last = block
+        assert_few_calls(lambda: [consumer.ack(Record(*where, offset)) for offset in ROWS])
+    assert all(block.marks)
