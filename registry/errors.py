@@ -36,6 +36,10 @@ class BadPartitionCount(RegistryError):
     """The partition count is below one, or does not extend the topic's current partitions."""
 
 
+class TopicTooLarge(RegistryError):
+    """A topic's partitions and settings exceed what a registry stores for one topic."""
+
+
 class BadReplicationFactor(RegistryError):
     """The replication factor is below one, or there are too few brokers to satisfy it."""
 

@@ -207,6 +207,10 @@ class Controller:
         now_ms = self._runtime.now_ms()
         self._change(lambda: self._registry.alter_topic(name, b"", changes, now_ms), altered)
 
+    def prepare_alteration(self, name: str, changes: Mapping[str, str], ended: OnComplete) -> None:
+        """Check that the registry would store setting changes, without making them."""
+        self._change(lambda: self._registry.prepare_alteration(name, changes), ended)
+
     def change_history(
         self, topic: TopicInfo, history: int, change: HistoryChange, ended: OnComplete
     ) -> None:

@@ -37,6 +37,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     registry.TopicReplaced: wire.StaleTopic,
     registry.BadTopicName: wire.InvalidTopicName,
     registry.BadPartitionCount: wire.InvalidPartitions,
+    registry.TopicTooLarge: wire.LimitExceeded,
     registry.BadReplicationFactor: wire.InvalidReplicationFactor,
     registry.PlanRefused: wire.InvalidRequest,
     registry.PlanStale: wire.InvalidRequest,

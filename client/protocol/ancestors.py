@@ -7,8 +7,10 @@ UUID of the original can recognise the copy, and tell whether the copy has that 
 from collections.abc import Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from ringlog.client.protocol.mirror import Promotion
+from ringlog.client.protocol.promotions import shortened
 
 IMPORT_ANCESTORS = "import.ancestors"
 """The topic setting with a JSON list of ancestors, oldest first."""
@@ -55,5 +57,7 @@ def unused_offsets(ancestors: Sequence[Ancestor], partition: int) -> list[range]
 
 def ancestors_setting(ancestors: Sequence[Ancestor]) -> str:
     """Return the stored form of as many of the latest ancestors as fit."""
-    text = msgspec.json.encode(ancestors).decode()
-    return text if len(text) <= MAX_SETTING_LENGTH else ancestors_setting(ancestors[1:])
+    short = [replace(one, promotions=shortened(one.promotions, kept=0)) for one in ancestors]
+    while len(text := msgspec.json.encode(short).decode()) > MAX_SETTING_LENGTH:
+        del short[0]
+    return text

@@ -103,6 +103,8 @@ class Promotion(msgspec.Struct, frozen=True, array_like=True):
     ends: tuple[Int64, ...]
     site: str = ""
     """The promoted site's cluster id. It tells two promotions to the same epoch apart."""
+    is_drained: bool = False
+    """Whether the former primary was stopped, and had no record beyond `ends`."""
 
     def end_of(self, partition: int) -> int:
         """Return a partition's end offset, or 0 if it had not been copied."""
@@ -130,7 +132,7 @@ class Lineage(msgspec.Struct, frozen=True):
     since_epoch: Int64 = 1
     """The epoch in which the topic was first mirrored."""
     promotions: tuple[Promotion, ...] = ()
-    """Two copies agree up to the offsets of any promotion that only one of them lists."""
+    """Two copies agree up to the offsets of any promotion that only one of them has seen."""
     state: Literal["mirrored", "deleted", "saved"] = "mirrored"
     """`deleted` if the primary no longer has the topic. `saved` for the records of a failback."""
     copy: CopyState | None = None
@@ -241,6 +243,8 @@ class MirrorTopicRequest(Message):
     replication_factor: Int64
     config: dict[str, str | None]
     timeout_ms: Int64
+    lineage_length: Int64 = 0
+    """If not 0, change nothing, and only check that a lineage of this length could be stored."""
 
 
 class LocalSource(Message):

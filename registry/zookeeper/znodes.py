@@ -224,7 +224,8 @@ class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: int
     topic_uuid: UuidHex
     state: TopicState
-    config: Annotated[dict[ShortText, ShortText], Meta(max_length=1024)]
+    config: Annotated[dict[ShortText, str], Meta(max_length=1024)]
+    """A value of more than 1,024 characters needs feature level 12."""
     partitions: Annotated[tuple[_Partition, ...], Meta(min_length=1, max_length=100_000)]
     created_ms: Annotated[int, Meta(ge=-(2**62), le=2**62)]
     request_id: Annotated[str, Meta(pattern="^([0-9a-f]{2}){0,256}$")]

@@ -13,6 +13,7 @@ from ringlog.client.errors import MirrorConflict, RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.protocol.mirror import Lineage, Site, lineage_of
 from ringlog.services.mirror.comparison import Prefix, compare, divergences
+from ringlog.services.mirror.lineages import check_room
 from ringlog.services.mirror.replication import Progress, Replication
 from ringlog.services.mirror.sites import (
     Key,
@@ -54,7 +55,10 @@ class Drain:
             replication.reconciler.tombstones.may_copy_anew = not self._force
             try:
                 if not self._force:
-                    here = self._catch_up(replication, until_ms).here
+                    progress = self._catch_up(replication, until_ms)
+                    here = progress.here
+                    check_room(self._target, progress.there)
+                    check_room(self.source, here)
                 self.stopped = self.source.alter(here.record, role="switching")
                 self._catch_up(replication, until_ms)
                 self.is_done = True

@@ -1,6 +1,7 @@
 """Makes a standby the primary, in a planned switch or without the old primary.
 
-1. If the source responds, it stops accepting writes, and its remaining records are copied.
+1. The sites check that they can store the result. Then a source that responds stops accepting
+   writes, and its remaining records are copied.
 2. The target stops accepting copies, which fixes its end offsets. Group progress is copied once
    more.
 3. The arbiter, if there is one, learns of the new primary, and the end offsets are recorded in each
@@ -13,8 +14,6 @@ Only the last step makes anything writable, so an interrupted promotion can simp
 import threading
 from contextlib import closing, suppress
 from typing import NamedTuple
-
-from msgspec import structs
 
 from ringlog.broker.config.broker import ConfigError
 from ringlog.client.errors import (
@@ -32,6 +31,7 @@ from ringlog.registry.zookeeper.connection import LinkLost
 from ringlog.services.mirror.drain import Drain
 from ringlog.services.mirror.failback import set_aside
 from ringlog.services.mirror.groups import GroupCopier
+from ringlog.services.mirror.lineages import check_room, follows_directly, promoted
 from ringlog.services.mirror.pairing import DEMOTED, Options, check_pair, is_partner, join
 from ringlog.services.mirror.records import Route
 from ringlog.services.mirror.replication import Progress
@@ -107,9 +107,11 @@ class Promoter:
         """Promote once. Raises MirrorConflict if the target has changed since survey `there`."""
         source, target, site = self._source, self._target, there.record
         drain, rival = None, None
+        if site.role == "primary" and not self._force:
+            return None
+        if self._force:  # a planned switch checks when the target has all topics
+            check_room(target, there, is_forced=True)
         if site.role == "primary":
-            if not self._force:
-                return None
             rival = self._stop_rival(there)
         else:
             drain = Drain(source, target, force=self._may_force(site)) if source else None
@@ -130,12 +132,12 @@ class Promoter:
             log.warning("waiting %g s for the source's leases to expire", site.failover_ms / 1000)
             threading.Event().wait(site.failover_ms / 1000)
         epoch = recorded or epoch
-        self._record_ends(there, epoch)
+        left_behind = drain.left_behind if drain else []
+        is_drained = is_done and not left_behind
+        self._record_ends(there, epoch, is_drained=is_drained)
         site = target.alter(
             site, role="primary", epoch=epoch, peer="", needs_lease=False, may_take_over=False
         )
-        left_behind = drain.left_behind if drain else []
-        is_drained = is_done and not left_behind
         if is_stopped := bool(drain or rival):
             self._demote(
                 drain.progress.plan.routes if drain and drain.progress and is_drained else []
@@ -227,15 +229,14 @@ class Promoter:
                 return
         log.warning("the last progress of some groups was not copied; they will repeat records")
 
-    def _record_ends(self, there: Survey, epoch: int) -> None:
+    def _record_ends(self, there: Survey, epoch: int, *, is_drained: bool) -> None:
         requests = []
         for topic, lineage in there.mirrored():
             rows = [there.partitions.get((topic.name, n)) for n in range(topic.partitions)]
             ends = tuple(row.high_watermark if row else 0 for row in rows)
-            earlier = tuple(one for one in lineage.promotions if one.epoch != epoch)
-            latest = Promotion(epoch, ends, there.cluster_id)
-            promoted = structs.replace(lineage, promotions=(*earlier, latest))
-            requests.append(set_lineage(there.record, topic, promoted))
+            # The end of a partition without a leader is unknown, so the 0 may cut readers short.
+            latest = Promotion(epoch, ends, there.cluster_id, is_drained and all(rows))
+            requests.append(set_lineage(there.record, topic, promoted(lineage, latest)))
         for error in self._target.change_topics(requests).values():
             raise error
 
@@ -299,7 +300,7 @@ class Promoter:
                 if route.target.topic_uuid in uuids
                 and (lineage := lineage_of(route.source.config))
                 and (old := lineage_of(route.target.config))
-                and (old.origin, old.promotions) == (lineage.origin, lineage.promotions[:-1])
+                and follows_directly(lineage, old)
             ]
             source.change_topics(marks)  # after an error, the failback does it
             with suppress(MirrorConflict):  # a running mirror was faster

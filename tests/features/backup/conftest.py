@@ -21,8 +21,8 @@ class Site:
     def source(self, kind=InProcessBroker, **settings):
         return kind(self.folder / "source", object_store=self.url, **settings)
 
-    def target(self, name="target", kind=InProcessBroker):
-        return kind(self.folder / name)
+    def target(self, name="target", kind=InProcessBroker, **settings):
+        return kind(self.folder / name, **settings)
 
     def run(self, *words):
         self._capfd.readouterr()

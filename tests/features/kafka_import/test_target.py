@@ -35,8 +35,8 @@ def send(broker, **options):
 
 
 @pytest.fixture
-def broker(tmp_path):
-    with InProcessBroker(tmp_path) as running:
+def broker(tmp_path, either_registry):
+    with InProcessBroker(tmp_path, **either_registry()) as running:
         yield running
 
 

@@ -8,8 +8,14 @@ from ringlog.client import BatchProducer, errors
 from ringlog.services.mirror.sites import MirrorRefused
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy
-from tests.fixtures.mirror import Site, mirroring
+from tests.fixtures.mirror import Pair, Site, mirroring
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+
+
+@pytest.fixture
+def pair(tmp_path, either_registry):
+    with Pair(tmp_path, either_registry) as sites:
+        yield sites
 
 
 def send(address, topic, *values, **settings):
