@@ -258,6 +258,13 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """How far `time_ms` is ahead of `steady_ms`."""
     rising_from: int = 0
     """The first checkpoint since the clock last went back. `time_ms` rises from that one on."""
+    requires_keys: bool | None = None
+    """Whether its writer required keys. If it has not said so, only the users show that."""
+
+    @property
+    def is_secured(self) -> bool:
+        """Whether its records were closed to clients without a key."""
+        return bool(self.access.users) if self.requires_keys is None else self.requires_keys
 
     @property
     def steady_ms(self) -> int:

@@ -7,7 +7,7 @@ reading only closed topics or their groups. A run that continues it adds them as
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from ringlog.archive.target import TIMEOUT_MS, Target
 from ringlog.client.errors import UserExists
@@ -15,10 +15,47 @@ from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.chunking import chunk_slices
-from ringlog.registry.access import AccessState, Operation, Resource, Rule
+from ringlog.registry.access import AccessState, Operation, Resource, Rule, User
 
 Waiting = Mapping[Resource, tuple[set[str], set[str]]]
 """For topics and for groups, the names that must wait, and those that are ready."""
+
+
+def not_revoked(then: AccessState, now: AccessState, warn: Callable[[str], None]) -> AccessState:
+    """Return the users, keys and rights of `then` that `now` still has, and the denials of both.
+
+    Nothing is taken from `now` that would open more, because the reason to go back in time may be
+    that an intruder has added users.
+    """
+    users = {
+        name: _with_valid_logins(user, now.users[name])
+        for name, user in then.users.items()
+        if name in now.users
+    }
+    allowed = {rule for rule in now.rules if rule.effect == "allow"}
+    rules = {rule for rule in (*then.rules, *now.rules) if rule.effect == "deny"}
+    rules |= allowed.intersection(then.rules)
+    losses = {
+        "are not restored, because they were removed later": then.users.keys() - users.keys(),
+        "lack a key or password that was replaced later": {
+            name for name, user in users.items() if user != then.users[name]
+        },
+        "lack a right that was revoked later": {
+            rule.user for rule in then.rules if rule not in rules and rule.user in users
+        },
+    }
+    for what, names in losses.items():
+        if names:
+            warn(f"these users {what}: {', '.join(sorted(names))}")
+    return AccessState(users, tuple(sorted(rule for rule in rules if rule.user in users)))
+
+
+def _with_valid_logins(then: User, now: User) -> User:
+    return replace(
+        then,
+        public_keys=tuple(key for key in then.public_keys if key in now.public_keys),
+        scram=tuple(one for one in then.scram if one in now.scram),
+    )
 
 
 class RestoredAccess:

@@ -5,6 +5,7 @@ Where a request could mean several things, it is refused with the choices.
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 from ringlog.archive.archive import Archive, StoreFailed
@@ -166,6 +167,18 @@ class Selection:
         used = {one.checkpoint.number: one.checkpoint for one in self.topics.values()}
         used[self.checkpoint.number] = self.checkpoint
         return [used[number] for number in sorted(used, reverse=True)]
+
+    @cached_property
+    def newest(self) -> Checkpoint:
+        """The backup's newest intact checkpoint, whether or not it is used."""
+        if self._at_ms is None and self.pattern is None:
+            return self.checkpoint
+        return History(self.archive, lambda _text: None).newest_intact() or self.checkpoint
+
+    @property
+    def is_secured(self) -> bool:
+        """Whether the cluster required keys, at the time of the records or at the end."""
+        return any(one.is_secured for one in (self.newest, *self.checkpoints()))
 
     def refuse_fallbacks(self) -> None:
         """Raise DamagedState if damage has led to an older checkpoint, and no time was given."""

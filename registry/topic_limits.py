@@ -13,9 +13,13 @@ MAX_TOPIC_BYTES = MAX_NODE_BYTES - (16 << 10)
 """The rest of the znode is kept for the topic's tombstone, so that it can always be deleted."""
 
 
-def has_long_setting(topic: TopicInfo) -> bool:
-    """Return True if a topic needs feature level 12."""
-    return any(len(value) > SHORT_SETTING_LENGTH for value in topic.config.values())
+def new_format_in(topic: TopicInfo) -> str:
+    """If a topic needs feature level 12, return the action for `require_feature_level`, or ""."""
+    if any(len(value) > SHORT_SETTING_LENGTH for value in topic.config.values()):
+        return f"store a setting of over {SHORT_SETTING_LENGTH} characters in topic {topic.name!r}"
+    if "import.original" in topic.config:
+        return f"give topic {topic.name!r} the ACLs of its original"
+    return ""
 
 
 def check_size(topic: TopicInfo) -> None:

@@ -25,7 +25,12 @@ from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.ancestors import IMPORT_ANCESTORS, ancestors_of
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, MIRROR_SETTINGS
-from ringlog.client.protocol.owned_topics import COPIED_DEAD_LETTERS, DEAD_LETTER_OF, DELETED_SOURCE
+from ringlog.client.protocol.owned_topics import (
+    COPIED_DEAD_LETTERS,
+    COPIED_FROM,
+    DEAD_LETTER_OF,
+    DELETED_SOURCE,
+)
 from ringlog.client.protocol.scheduled import SCHEDULED_FOR
 from ringlog.client.runtime.units import parse_integer
 from ringlog.registry.errors import BadTiering
@@ -40,6 +45,7 @@ _DAY_MS = 86_400_000
 _LARGEST = 2**63 - 1
 _LARGEST_INT = 2**31 - 1
 _BOOLEAN = ("false", "true")
+_MAX_ORIGINALS = 100
 _MAX_TEXT = 500
 _FLUSH_POLICIES: dict[str, FlushPolicy] = {
     "majority": "majority",
@@ -231,6 +237,12 @@ SETTINGS: dict[str, Setting] = {
         "",
         "Set by `restore --suffix` on a copy of dead letters. Only users who may read the original "
         "can read or change the copy.",
+        kind="import",
+    ),
+    COPIED_FROM: Setting(
+        "",
+        "Set by `restore --suffix` on any other copy, to the name of the original. Only users who "
+        "may read the original can read or change the copy.",
         kind="import",
     ),
     "compression.type": _no_effect(
@@ -504,14 +516,24 @@ def _checked_original(value: str) -> str:
     return value
 
 
+def _checked_names(value: str) -> str:
+    names = value.split(",")
+    if len(names) > _MAX_ORIGINALS or not all(0 < len(n) <= MAX_TOPIC_NAME_LENGTH for n in names):
+        raise InvalidConfig(
+            f"{COPIED_FROM} must be at most {_MAX_ORIGINALS} topic names, with commas",
+            hint="remove the setting",
+        )
+    return value
+
+
 def _canonical(name: str, setting: Setting, value: str) -> str:
     if setting.kind == "refused" and value != setting.default:
         raise InvalidConfig(
             f"{name}={value[:_MAX_TEXT]} is not supported. {setting.text.replace('`', '')[:-1]}",
             hint="remove the setting",
         )
-    if name == COPIED_DEAD_LETTERS and value:
-        return _checked_original(value)
+    if name in {COPIED_DEAD_LETTERS, COPIED_FROM} and value:
+        return _checked_names(value) if name == COPIED_FROM else _checked_original(value)
     if name == IMPORT_ANCESTORS:
         try:
             ancestors_of({name: value})

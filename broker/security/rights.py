@@ -5,7 +5,8 @@
 - An operation on a dead-letter topic needs the same right on its source topic, and the right to
   read (or, to describe it, describe) its group. That also holds after the source was deleted. If
   the source's name is unknown, the operation needs the right to alter the cluster.
-- A renamed copy of dead letters follows its name, and also needs the right to read the original.
+- A renamed copy follows its name, and also needs the right to read the original. So do the topics
+  that it owns.
 - The group that tracks a redrive follows the group whose dead letters it redrives.
 - Internal topics need the right to alter the cluster, except that everyone may describe `__groups`
   to find a coordinator.
@@ -29,6 +30,8 @@ from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.client.protocol.mirror import SITE_SETTING, SITE_TOPIC, Site
 from ringlog.client.protocol.owned_topics import (
     COPIED_DEAD_LETTERS,
+    COPIED_FROM,
+    COPY_GUARDS,
     DEAD_LETTER_OF,
     DEAD_LETTERS,
     SCHEMAS,
@@ -77,6 +80,10 @@ class AccessRules:
         return any_pattern(r.pattern for r in writing if r.effect == "allow" and r.pattern != "*")
 
 
+def _is_copy(topic: Topic) -> bool:
+    return any(map(topic.config.get, COPY_GUARDS))
+
+
 class Rights:
     """The rights under one state of the rules and the topics."""
 
@@ -98,11 +105,12 @@ class Rights:
 
         def has_right(name: str) -> bool:
             topic = topics.get(name)
-            if topic and is_plain_name(name) and COPIED_DEAD_LETTERS not in topic.config:
+            if topic and is_plain_name(name) and not _is_copy(topic):
                 if DEAD_LETTER_OF not in topic.config:
                     return is_allowed(name) and not is_denied(name)
                 uuid_hex, _, group_id = topic.config[DEAD_LETTER_OF].partition(":")
-                if (source := self._names_by_uuid.get(uuid_hex)) and is_plain_name(source):
+                source = self._names_by_uuid.get(uuid_hex)
+                if source and is_plain_name(source) and not _is_copy(topics[source]):
                     if not (is_group_allowed(group_id) and is_allowed(source)):
                         return False
                     return not (is_denied(name) or is_denied(source) or is_group_denied(group_id))
@@ -128,6 +136,9 @@ class Rights:
 
     def missing(self, user: str, need: Need) -> Need | None:
         """Return the right that the user lacks for `need`, or None if it has them all."""
+        return self._missing_by_name(user, need) or self._missing_for_copy(user, need)
+
+    def _missing_by_name(self, user: str, need: Need) -> Need | None:
         operation, resource, name = need
         if resource is Resource.TOPIC and is_internal_name(name):
             if name == GROUPS_TOPIC and operation is Operation.DESCRIBE:
@@ -144,7 +155,7 @@ class Rights:
                 return self._missing_for_dead_letters(user, need, owner)
             # A request can repeat the suffix in a name of any length, so bound the recursion.
             if owner.kind.acls is Acls.OWNER and apparent_owner(owner.topic).kind is not owner.kind:
-                return self.missing(user, need._replace(name=owner.topic))
+                return self._missing_by_name(user, need._replace(name=owner.topic))
         if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
             return self._missing_for_redrives(user, need)
         if resource is Resource.TRANSACTIONAL_ID:
@@ -152,18 +163,31 @@ class Rights:
             is_allowed = may_use_transactional_id(own, self._rules.is_given_id, operation, name)
         else:
             is_allowed = self._is_allowed(user, need)
-        return self._missing_for_copy(user, need) if is_allowed else need
+        return None if is_allowed else need
 
     def _missing_for_copy(self, user: str, asked: Need) -> Need | None:
-        """For a copy of dead letters, return the right that reading the original would lack."""
+        """For a renamed copy, return the right that reading the original would lack."""
         operation = asked.operation
         topic = self._topics.get(asked.name) if asked.resource is Resource.TOPIC else None
-        original = "" if topic is None else topic.config.get(COPIED_DEAD_LETTERS)
-        if not original or operation in {Operation.DESCRIBE, Operation.CREATE}:
+        if topic is None or operation in {Operation.DESCRIBE, Operation.CREATE}:
+            return None
+        owner = owner_of(topic)
+        owning = self._names_by_uuid.get(owner.uuid_hex) if owner.uuid_hex else owner.topic
+        copies = [one for one in (topic, self._topics.get(owning or "")) if one and _is_copy(one)]
+        if not copies:
             return None
         # Altering the topic could remove the setting. An administrator could grant itself anything.
         is_admin = self.missing(user, Need(Operation.ALTER, Resource.CLUSTER)) is None
         if is_admin and operation is not Operation.READ:
+            return None
+        return next(filter(None, (self._missing_for_original(user, one) for one in copies)), None)
+
+    def _missing_for_original(self, user: str, copy: Topic) -> Need | None:
+        # A copy of a copy lists all earlier names, so there is no chain to follow, and no cycle.
+        for name in filter(None, copy.config.get(COPIED_FROM, "").split(",")):
+            if missing := self._missing_by_name(user, Need(Operation.READ, Resource.TOPIC, name)):
+                return missing
+        if not (original := copy.config.get(COPIED_DEAD_LETTERS)):
             return None
         name, source, group_id = original.split(":")
         need = Need(Operation.READ, Resource.TOPIC, name)

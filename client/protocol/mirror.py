@@ -81,6 +81,8 @@ class Site(msgspec.Struct, frozen=True):
     """Whether the mirror copies users, ACLs and quotas."""
     mirror_users: tuple[str, ...] = ()
     """The users that mirrors connect as. They are neither copied nor compared."""
+    is_access_separate: bool = False
+    """Whether an operator has turned `copies_access` off. Otherwise nobody has chosen that."""
 
     @property
     def lease_ms(self) -> int:

@@ -22,6 +22,10 @@ COPIED_DEAD_LETTERS = "import.dead_letters"
 
 The copy is an ordinary topic, so that no redrive takes it for the group's own dead letters.
 """
+COPIED_FROM = "import.original"
+"""Setting of any other renamed copy: the names that its records have had, with commas."""
+COPY_GUARDS = (COPIED_DEAD_LETTERS, COPIED_FROM)
+"""The settings by which a user needs the right to read the original, as well as the copy."""
 DEAD_LETTER_SUFFIX = ".dlq"
 CHUNKS_SUFFIX = "..chunks"
 DEAD_CHUNKS_SUFFIX = "..dead-chunks"

@@ -37,11 +37,26 @@ class SourceFailed(RinglogError):
     """The source cannot be reached, or has refused a request."""
 
 
+def _properties_in(path: Path) -> dict[str, str]:
+    text = re.sub(r"\\\r?\n\s*", "", path.read_text(encoding="utf-8-sig"))
+    return dict(re.findall(r"^[ \t]*([\w.]+)[ \t]*[=:][ \t]*(.*?)\s*$", text, re.MULTILINE))
+
+
+def logs_in(path: Path) -> bool:
+    """Return True if a valid properties file has a SASL login or a client certificate."""
+    found = _properties_in(path)
+    protocol = found.get("security.protocol", "").upper()
+    return protocol.startswith("SASL") or (protocol == "SSL" and bool(_own_certificate(found)))
+
+
+def _own_certificate(found: Mapping[str, str]) -> str | None:
+    return found.get("ssl.certificate.location") or found.get("ssl.keystore.location")
+
+
 def read_properties(path: Path) -> dict[str, Any]:
     """Convert the TLS and SASL settings of a Java or librdkafka client to kafka-python's."""
     try:
-        text = re.sub(r"\\\r?\n\s*", "", path.read_text(encoding="utf-8"))
-        found = dict(re.findall(r"^[ \t]*([\w.]+)[ \t]*[=:][ \t]*(.*?)\s*$", text, re.MULTILINE))
+        found = _properties_in(path)
         protocol = _one_of(
             "security.protocol", found.get("security.protocol", "PLAINTEXT"), PROTOCOLS
         )
@@ -75,7 +90,7 @@ def _tls_context(found: Mapping[str, str]) -> ssl.SSLContext:
     trusted = found.get("ssl.ca.location") or found.get("ssl.truststore.location")
     context = ssl.create_default_context(cafile=trusted)
     context.check_hostname = found.get("ssl.endpoint.identification.algorithm") not in {"", "none"}
-    if own := found.get("ssl.certificate.location") or found.get("ssl.keystore.location"):
+    if own := _own_certificate(found):
         context.load_cert_chain(
             own, found.get("ssl.key.location"), found.get("ssl.key.password", "")
         )

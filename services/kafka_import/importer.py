@@ -79,6 +79,7 @@ class KafkaImport:
         for one in self._source.topics():
             factor = min(self._brokers, max(DEFAULT_REPLICAS, one.replication_factor))
             config, lost = carry_over(one.settings, factor, self._max_batch_bytes)
+            config.update(one.guards)
             if is_tiered(config) and not self._can_tier(one.name, one.partitions):
                 del config[ENABLE]
             if factor < one.replication_factor:

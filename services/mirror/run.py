@@ -20,7 +20,9 @@ from ringlog.services.mirror.pairing import (
     DEMOTED,
     Options,
     arm_or_disarm,
+    check_keys,
     check_pair,
+    choose_access,
     complete_options,
     is_reversed,
     join,
@@ -42,7 +44,11 @@ _FATAL = (MirrorRefused, UnsupportedVersion, InvalidConfig, AuthenticationFailed
 class Mirror:
     """Mirrors between two sites until `stopped` is set."""
 
-    def __init__(self, source: SiteClient, target: SiteClient, options: Options) -> None:
+    def __init__(
+        self, source: SiteClient, target: SiteClient, options: Options, *, insecure: bool = False
+    ) -> None:
+        """`insecure` allows copying from a site with keys to one without."""
+        self._insecure = insecure
         self.stopped = threading.Event()
         self.problems = Problems()
         self.watch = FailoverWatch(self.problems, self.stopped)
@@ -94,6 +100,8 @@ class Mirror:
             self._replication.pause()
             self._replication = Replication(target, source, self.problems)
             return True
+        if not self._insecure and self._joined_epoch != (here.site.epoch if here.site else 1):
+            check_keys(source, target)
         check_pair(here, there)
         ours, theirs = here.site, there.site
         is_same_epoch = ours is not None and theirs is not None and ours.epoch == theirs.epoch
@@ -108,8 +116,7 @@ class Mirror:
             return False
         self.problems.report("switching", None)
         if not is_same_epoch or not here.record.peer or self._joined_epoch != here.record.epoch:
-            sites = (source, target, here, there)
-            join(*sites, complete_options(*sites, self._options))
+            self._join(here, there)
             if theirs is not None and theirs.role != "standby":
                 log.warning(DEMOTED, target.servers)
             self._joined_epoch, self._options = ours.epoch if ours else 1, Options()
@@ -120,6 +127,12 @@ class Mirror:
         if here.record.arbiter:
             arm_or_disarm(source, target, here, there, is_in_sync=_is_in_sync(progress))
         return False
+
+    def _join(self, here: Survey, there: Survey) -> None:
+        source, target, options = self._replication.source, self._replication.target, self._options
+        if not self._joined_epoch:
+            options = choose_access(source, target, here.site or there.site, options)
+        join(source, target, here, there, complete_options(source, target, here, there, options))
 
     def _choose_primary(self, here: Survey, there: Survey) -> None:
         """Promote one of two primaries of the same epoch again, so that the other fails back."""

@@ -31,7 +31,7 @@ def write(folder):
         admin.add_user("reader")
         admin.set_password("reader", "a long password")
         admin.allow("reader", "read", topic="t")
-        assert main(["backup", "now", "-b", broker.address]) == 0
+        assert main(["backup", "now", "-b", broker.address, "--insecure"]) == 0
     with tarfile.open(ARCHIVE, "w:xz") as archive:
         archive.add(
             folder / "store",
@@ -43,7 +43,7 @@ def write(folder):
 def test_format_1_is_restored(tmp_path, broker):
     unpack(ARCHIVE, tmp_path)
     url = (tmp_path / "store").as_uri()
-    assert main(["restore", "--from", url, "--target", broker.address]) == 0
+    assert main(["restore", "--from", url, "--target", broker.address, "--insecure"]) == 0
     assert [record[1] for record in contents(broker)[0]] == gaps.KEPT
     with Admin(broker.address) as admin:
         assert admin.describe_group("g").partitions[0].committed == gaps.END

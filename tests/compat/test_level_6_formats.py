@@ -31,7 +31,7 @@ def test_the_rules_are_in_the_registry_and_in_the_backup(tmp_path):
     subprocess.run(["tar", "-xf", ARCHIVE, "-C", tmp_path], check=True)
     with InProcessBroker(tmp_path) as stored, InProcessBroker(tmp_path / "new") as restored:
         url = (tmp_path / "store").as_uri()
-        assert main(["restore", "--from", url, "--target", restored.address]) == 0
+        assert main(["restore", "--from", url, "--target", restored.address, "--insecure"]) == 0
         assert len(values(restored.address, "t")) == 2
         for broker in (stored, restored):
             with Admin(broker.address) as admin:

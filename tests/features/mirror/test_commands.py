@@ -137,7 +137,7 @@ def test_a_write_that_waits_for_its_quota_is_refused_after_a_switch(tmp_path):
             admin.alter_user("shop", quota=Quota(1000))
         config = ClientConfig((first.address,), credentials=Credentials.load(first.admin_key))
         with SiteClient(config) as site, BatchProducer(first.address, credentials=key_file) as shop:
-            with mirror_between(site, second.client):
+            with mirror_between(site, second.client, insecure=True):
                 until(lambda: second.ends("orders"))
             shop.send("orders", bytes(4000)).result()
             waiting = shop.send("orders", b"late")

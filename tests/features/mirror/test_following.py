@@ -160,7 +160,7 @@ def secured(tmp_path):
             admin.create_topic("orders")
         source, target = site_client_of(first), site_client_of(second)
         with source, target, second.admin() as admin:
-            with mirror_between(source, target):
+            with mirror_between(source, target, copies_access=False):
                 until(lambda: admin.list_topics() == ["orders"])
             yield first, second, Promoter(source, target, force=True).promote
 

@@ -12,8 +12,10 @@ from ringlog.client import Credentials, errors
 from ringlog.client.protocol.mirror import lineage_of
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.services.console.overview import Monitor
+from ringlog.services.mirror.pairing import Options
 from ringlog.services.mirror.promotion import Promoter
 from ringlog.services.mirror.records import Copier
+from ringlog.services.mirror.run import Mirror
 from ringlog.services.mirror.sites import MirrorRefused, SiteClient
 from ringlog.services.mirror.status import differences_between
 from ringlog.services.mirror.topics import delete_topic
@@ -334,7 +336,7 @@ def secured(tmp_path):
 
 
 def test_a_planned_switch_names_missing_rights_and_stops(secured):
-    with mirror_between(*secured.sites):
+    with mirror_between(*secured.sites, copies_access=False):
         until(secured.there.list_topics)
     secured.there.add_user("shop", secured.shop.public_key)
     secured.there.allow("shop", "all", topic="ord*")
@@ -350,7 +352,7 @@ def test_users_acls_and_quotas_are_copied_and_removed_on_evidence(secured):
     here.set_password("shop", "an example password")
     here.alter_user("shop", quota=Quota(1000))
     there.add_user("local")
-    catch_up(*secured.sites, copies_access=True)
+    catch_up(*secured.sites)
     users = {one.name: one for one in there.list_users()}
     assert users.keys() == {"leaver", "local", "mirror", "shop"}
     assert users["shop"] in here.list_users()
@@ -361,6 +363,20 @@ def test_users_acls_and_quotas_are_copied_and_removed_on_evidence(secured):
     Promoter(*secured.sites).promote()
     assert [one.name for one in there.list_users()] == ["local", "mirror", "shop"]
     assert there.list_acls() == here.list_acls()
+
+
+def test_a_pair_that_copies_no_users_states_that_choice_once(secured):
+    with mirror_between(*secured.sites, copies_access=False):
+        until(secured.there.list_topics)
+    secured.here.create_topic("returns")
+    with mirror_between(*secured.sites):
+        until(lambda: "returns" in secured.there.list_topics())
+    assert [one.name for one in secured.there.list_users()] == ["mirror"]
+
+    for site in secured.sites:  # as a pair that got its keys later
+        site.alter(site.survey().record, is_access_separate=False)
+    with pytest.raises(MirrorRefused, match="--no-copy-access"):
+        Mirror(*secured.sites, Options()).run()
 
 
 def test_the_removal_of_a_former_mirror_user_is_copied(secured):
@@ -381,7 +397,7 @@ def test_access_is_not_copied_between_an_open_site_and_one_with_keys(
     with Site(tmp_path / "open") as site:
         site.admin.add_user("anyone")
         sites = [site.client, secured.sites[0]][:: 1 if is_primary_open else -1]
-        with mirror_between(*sites, copies_access=True, topics="none"):
+        with mirror_between(*sites, copies_access=True, topics="none", insecure=True):
             until(lambda: "until both sites require keys" in caplog.text)
         assert [one.name for one in site.admin.list_users()] == ["anyone"]
     assert [one.name for one in secured.here.list_users()] == ["mirror", "shop"]

@@ -10,8 +10,9 @@ from tests.fixtures.clients import fill, make_topic, make_topic_at
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
 
-FAR = 10**12
-WIDE = 80
+WIDE = 100
+STARTS = [2 * 10**9] * WIDE
+ENDS = [start + 1 for start in STARTS]
 
 
 @pytest.fixture
@@ -26,7 +27,7 @@ def promotions(site):
 
 def test_a_wide_topic_with_large_offsets_switches_and_fails_back(pair):
     first, second = pair.first, pair.second
-    make_topic_at(first.address, "orders", FAR, WIDE)
+    make_topic_at(first.address, "orders", STARTS)
     fill(first.address, "orders", WIDE, WIDE)
     pair.copy("orders")
     for site in (second, first, second, first):
@@ -38,7 +39,7 @@ def test_a_wide_topic_with_large_offsets_switches_and_fails_back(pair):
     first.start()
     with pair.mirror():
         until(lambda: "orders.unmirrored.6" in first.admin.list_topics())
-        until(lambda: first.ends("orders.unmirrored.6") == [FAR + 2] + [FAR + 1] * (WIDE - 1))
+        until(lambda: first.ends("orders.unmirrored.6") == [ENDS[0] + 1, *ENDS[1:]])
         pair.wait_for_copy("orders")
     assert first.values("orders.unmirrored.6") == [b"0"]
     assert first.records("orders") == second.records("orders")
@@ -62,7 +63,7 @@ def test_planned_switches_move_no_stored_offset_and_save_nothing(pair, switches)
 
 @pytest.mark.parametrize("force", [False, True])
 def test_a_promotion_that_could_not_be_stored_leaves_the_primary_writable(pair, monkeypatch, force):
-    make_topic_at(pair.first.address, "orders", FAR, WIDE)
+    make_topic_at(pair.first.address, "orders", STARTS)
     pair.copy("orders")
     before = pair.first.record
     monkeypatch.setattr("ringlog.registry.topic_limits.MAX_TOPIC_BYTES", 2_500)

@@ -1,8 +1,7 @@
-"""A restore, a mirror or an import keeps who may read each record, or says so beforehand."""
+"""A restore, a mirror or an import keeps who may read each record, or is refused."""
 
 import itertools
 import random
-import re
 
 import pytest
 from hypothesis import given
@@ -12,14 +11,16 @@ from ringlog.archive.formats import TopicBackup
 from ringlog.archive.restore import Restore
 from ringlog.broker.security.rights import AccessRules, Need, Rights
 from ringlog.broker.security.rule_set import RuleSet
-from ringlog.client import Credentials
+from ringlog.client import Admin, Credentials
 from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import owned_topics, scheduled
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.registry.access import Operation, Resource, new_rule
-from ringlog.services.mirror.sites import SiteClient
+from ringlog.services.mirror.pairing import Options
+from ringlog.services.mirror.run import Mirror
+from ringlog.services.mirror.sites import MirrorRefused, SiteClient
 from tests.features.backup.conftest import site  # noqa: F401 a fixture
 from tests.features.kafka.secured import PASSWORD, SecuredKafkaBroker
 from tests.features.security.test_acls import dead_letter
@@ -86,15 +87,15 @@ def readers(broker, users, names, suffix=""):
     return found
 
 
-def import_topics(site, source, target, pattern):
+def import_topics(site, source, target, pattern, *options, code=0):
     login = site.folder / "login"
     login.write_text(
         "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
         f"sasl.username=importer\nsasl.password={PASSWORD}\n"
     )
     where = ("--source", source.kafka, "--source-config", login, "--target", target.address)
-    code, text = site.run("import", "kafka", *where, "--topics", pattern)
-    assert code == 0, text
+    found, text = site.run("import", "kafka", *where, "--topics", pattern, *options)
+    assert found == code, text
     return " ".join(text.split())
 
 
@@ -108,8 +109,7 @@ def test_a_copy_keeps_every_users_rights(source, target, site, way, names):
     assert {name for _, name in before} == set(names)
     if way == "restore":
         for _ in range(2):
-            text = site.restore(target, *([] if names is NAMES else ["--topics", pattern]))
-            assert "will be able" not in text
+            site.restore(target, *([] if names is NAMES else ["--topics", pattern]))
     elif way == "import":
         import_topics(site, source, target, pattern)
     else:
@@ -122,22 +122,93 @@ def test_a_copy_keeps_every_users_rights(source, target, site, way, names):
     assert readers(target, source.users, names) == before
 
 
-def test_a_new_name_is_announced_for_exactly_the_users_that_it_lets_in(source, target, site):
-    text = site.restore(target, "--suffix", ".old", "--dry-run")
+def test_a_renamed_copy_stays_closed_until_its_setting_is_reset(source, target, site):
     site.restore(target, "--suffix", ".old")
-    gained = readers(target, source.users, NAMES, ".old") - readers(source, source.users, NAMES)
-    assert gained
-    assert "rules out a rollback" in text
-    assert not {name for _, name in gained} & set(DEAD_LETTERS)
-    assert readers(target, source.users, DEAD_LETTERS, ".old")
+    before = readers(source, source.users, NAMES)
+    after = readers(target, source.users, NAMES, ".old")
+    assert after <= before
+    assert {name for _, name in after} >= {"kept", "kept.g.dlq"}
     with target.admin(source.admin_key) as admin:
         assert not owned_topics.owner_of(admin.describe_topic("kept.g.dlq.old")).group_id
-        admin.allow("u0", "all", topic="kept.g.dlq.old")
+        admin.allow("u0", "all", topic="kept*", group="g")
         admin.remove_acls([one for one in admin.list_acls("u0") if one.effect == "deny"])
-        admin.deny("u0", "read", group="g")
-    with target.admin(source.users["u0"]) as outsider, pytest.raises(NotAuthorized):
-        outsider.alter_topic("kept.g.dlq.old", {owned_topics.COPIED_DEAD_LETTERS: None})
-    assert set(re.findall(r"user '(\w+)' will be able", text)) == {user for user, _ in gained}
+        target.admin_key = source.admin_key
+        dead_letter(target, source.admin_key, "kept.old", "g")
+        admin.deny("u0", "read", topic="kept")
+        user, copies = {"u0": source.users["u0"]}, ["kept.old", "kept.old.g.dlq", "kept.g.dlq.old"]
+        assert not readers(target, user, copies)
+        for name, guard in zip(copies[::2], reversed(owned_topics.COPY_GUARDS), strict=True):
+            with target.admin(user["u0"]) as outsider, pytest.raises(NotAuthorized):
+                outsider.alter_topic(name, {guard: None})
+            admin.alter_topic(name, {guard: None})
+        assert len(readers(target, user, copies)) == 3
+
+
+def test_a_restore_is_refused_if_a_user_of_the_target_would_gain(source, target, site):
+    outsider = min(
+        source.users.keys() - {one for one, _ in readers(source, source.users, ["kept"])}
+    )
+    with target.admin(source.admin_key) as admin:
+        admin.remove_acls(admin.list_acls(outsider))
+        admin.allow(outsider, "read", topic="kept")
+        assert f"user {outsider!r} could read" in site.restore(target, "--topics", "kept", code=3)
+        assert not admin.list_topics()
+    site.restore(target, "--topics", "kept", "--insecure")
+
+
+def test_no_copy_goes_to_a_target_without_keys_unless_that_is_asked_for(source, site):
+    site.url = source.config.object_store
+    site.now(source, "--credentials", source.admin_key)
+    here = SiteClient(
+        ClientConfig((source.address,), credentials=Credentials.load(source.admin_key))
+    )
+    with site.target() as target, Admin(target.address) as admin, here:
+        assert "requires no keys" in site.restore(target, code=3)
+        assert "requires no keys" in import_topics(site, source, target, "kept", code=3)
+        there = SiteClient(ClientConfig((target.address,)))
+        with there, pytest.raises(MirrorRefused, match="anyone could read"):
+            Mirror(here, there, Options()).run()
+        assert (admin.list_topics(), admin.list_users()) == ([], [])
+        import_topics(site, source, target, "kept", "--insecure")
+        site.restore(target, "--topics", "renewed", "--insecure")
+        assert {"kept", "renewed"} <= set(admin.list_topics())
+
+
+def test_a_backup_of_a_broker_with_keys_and_no_users_needs_keys_too(site):
+    with site.source(SecuredBroker) as old, old.admin() as admin, site.target() as target:
+        admin.create_topic("wages")
+        site.now(old, "--credentials", old.admin_key)
+        assert "requires no keys" in site.restore(target, code=3)
+
+
+def test_a_restore_to_an_earlier_time_brings_back_nothing_that_was_revoked(site, monkeypatch):
+    with site.source(SecuredBroker) as old, old.admin() as admin:
+        monkeypatch.setenv("RINGLOG_CREDENTIALS", str(old.admin_key))
+        admin.create_topic("wages")
+        names = ["removed", "rotated", "revoked", "denied", "unchanged"]
+        keys = {name: old.add_user(name, "read", topic="wages") for name in names}
+        earlier_ms = site.now(old)["time_ms"]
+        admin.remove_user("removed")
+        admin.delete_topic("wages")
+        site.restore(old, "--at", earlier_ms)
+        assert "removed" not in [one.name for one in admin.list_users()]
+        admin.alter_user("rotated", public_keys=[Credentials.generate("rotated", ()).public_key])
+        admin.remove_acls(admin.list_acls("revoked"))
+        admin.deny("denied", "read", topic="wages")
+        keys["intruder"] = old.add_user("intruder", "read", topic="wages")
+        site.now(old)
+    with (
+        SecuredBroker(site.folder / "new", broker_key=str(old.broker_key)) as new,
+        new.admin(old.admin_key) as admin,
+    ):
+        text = site.restore(new, "--at", earlier_ms)
+        for loss in ("removed later: removed", "replaced later: rotated", "revoked later: revoked"):
+            assert loss in text
+        with_key = {one.name for one in admin.list_users() if one.public_keys}
+        assert with_key == {"revoked", "denied", "unchanged"}
+        assert readers(new, {one: keys[one] for one in with_key}, ["wages"]) == {
+            ("unchanged", "wages")
+        }
 
 
 def test_an_import_that_may_not_read_the_group_warns(source, site, monkeypatch):
@@ -151,18 +222,16 @@ def test_an_import_that_may_not_read_the_group_warns(source, site, monkeypatch):
         assert admin.describe_topic("kept.g.dlq").partitions[0].log_end == 1
 
 
-def test_an_import_warns_that_a_copy_of_dead_letters_loses_its_protection(source, target, site):
-    name = "kept.g.dlq.old"
-    site.restore(source, "--topics", "kept.g.dlq", "--suffix", ".old")
+@pytest.mark.parametrize("original", ["kept", "kept.g.dlq"])
+def test_an_import_keeps_a_renamed_copy_closed(source, target, site, original):
+    name = f"{original}.old"
+    site.restore(source, "--topics", original, "--suffix", ".old")
     try:
         before = readers(source, source.users, [name])
-        text = import_topics(site, source, target, name)
+        import_topics(site, source, target, name)
     finally:
         with source.admin() as admin:
             admin.delete_topic(name)
-    assert readers(target, source.users, [name]) > before
-    hint = re.search(r"to protect it, run ringlog (topic alter -b .*? --config \S+)", text)[1]
-    assert site.run(*hint.split())[0] == 0
     assert readers(target, source.users, [name]) == before
 
 
@@ -219,6 +288,7 @@ def test_the_indexes_agree_with_the_rules(rules, operation):
     configs = {name: {} for name in plain}
     configs |= {f"d{n}": {DEAD_LETTER_OF: f"{one.encode().hex()}:b"} for n, one in enumerate(plain)}
     configs["d"] = {DEAD_LETTER_OF: "00:a", DELETED_SOURCE: "b"}
+    configs["ac"] = {owned_topics.COPIED_FROM: "b,ac"}
     topics = {name: TopicBackup(name, name.encode(), 1, one) for name, one in configs.items()}
     rights = Rights(AccessRules(rules), topics)
     for name in topics:

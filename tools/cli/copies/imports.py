@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ringlog.archive.target import Target, Topic
+from ringlog.archive.target import Target, Topic, refusal_without_keys
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
@@ -97,10 +97,15 @@ def command() -> None:
     is_flag=True,
     help="Do not check for schema ids, because the clients keep using the source's registry.",
 )
+@click.option(
+    "--insecure",
+    is_flag=True,
+    help="Copy from a source that needs a login, even if the target requires no keys.",
+)
 @click.option("--follow", is_flag=True, help="Keep copying. Ctrl-C or SIGTERM starts the cut-over.")
 @click.option("--dry-run", is_flag=True, help="Only list the topics and what would not carry over.")
 @json_option
-def kafka(
+def kafka(  # noqa: PLR0913  one for each option
     source: str,
     target: str,
     source_config: Path | None,
@@ -108,6 +113,7 @@ def kafka(
     *,
     source_registry: str | None,
     without_schemas: bool,
+    insecure: bool,
     follow: bool,
     dry_run: bool,
     as_json: bool,
@@ -134,7 +140,7 @@ def kafka(
             say(f"warning: {text}")
 
     servers = bootstrap_addresses(source, {}, "--source")
-    connect = partial(_connected, servers, source_config, config, patterns, warn)
+    connect = partial(_connected, servers, source_config, config, patterns, warn, insecure=insecure)
     schemas = Schemas(url=source_registry, is_left_out=without_schemas, config=config, warn=warn)
     followed = retry_outages(partial(_follow, connect, schemas)) if follow and not dry_run else {}
     with connect(is_patient=False) as (run, written):
@@ -192,10 +198,11 @@ def _connected(
     patterns: Mapping[str, str],
     warn: Callable[[str], None],
     *,
+    insecure: bool,
     is_patient: bool,
 ) -> Iterator[tuple["KafkaImport", Target]]:
     # Imported late, because they need the extra.
-    from ringlog.services.kafka_import.connection import KafkaConnection, read_properties
+    from ringlog.services.kafka_import.connection import KafkaConnection, logs_in, read_properties
     from ringlog.services.kafka_import.importer import KafkaImport
     from ringlog.services.kafka_import.source import KafkaSource
 
@@ -205,6 +212,8 @@ def _connected(
         interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=connection.interrupt),
         Target(config) as target,
     ):
+        if properties and logs_in(properties) and not (insecure or target.access().caller):
+            raise refusal_without_keys("the source needs a login")
         if is_patient:
             connection.patience_s = math.inf
         source = KafkaSource(connection, patterns["topics"], warn)

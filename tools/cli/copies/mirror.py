@@ -65,7 +65,10 @@ def _credentials_options(function: F) -> F:
 
 def _arbiter_options(function: F) -> F:
     """Add the options that secure the connection to the arbiter."""
-    text = "Send the arbiter's password without TLS, on a trusted network."
+    text = (
+        "On a trusted network: send the arbiter's password without TLS, and copy from a site with "
+        "keys to one without."
+    )
     function = click.option("--insecure", is_flag=True, help=text)(function)
     for name, text in (
         ("tls-key", "Private key for --arbiter-tls-certificate."),
@@ -127,7 +130,8 @@ def command() -> None:
 @click.option(
     "--copy-access/--no-copy-access",
     default=None,
-    help="Whether to copy users, ACLs and quotas. Default: as in the last run, at first not.",
+    help="Whether to copy users, ACLs and quotas. Default: as in the last run. A new pair copies "
+    "them if both sites require keys.",
 )
 @_credentials_options
 @_arbiter_options
@@ -167,7 +171,8 @@ def run(
     with ExitStack() as stack:
         _log_to_stderr(stack, "%(asctime)s %(levelname)s %(message)s", logging.INFO)
         first = _connect(stack, source, "source", keys, security)
-        Mirror(first, _connect(stack, target, "target", keys, security), options).run()
+        second = _connect(stack, target, "target", keys, security)
+        Mirror(first, second, options, insecure=insecure).run()
 
 
 @command.command()

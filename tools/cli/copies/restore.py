@@ -18,7 +18,7 @@ from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.gaps import MAX_GAP
 from ringlog.tools.cli.copies.backup import Store, checkpoint_options, progress_of
 from ringlog.tools.cli.copies.backup_requests import client_config
-from ringlog.tools.cli.copies.new_readers import warnings_about_readers
+from ringlog.tools.cli.copies.new_readers import check_readers
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, context_option, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say, say_paragraph
@@ -77,6 +77,12 @@ _REUSED_OFFSETS = (
     "received since the checkpoint.",
 )
 @click.option(
+    "--insecure",
+    is_flag=True,
+    help="Restore even if that opens records: onto a target without keys, or to a user who could "
+    "not read them.",
+)
+@click.option(
     "--dry-run",
     is_flag=True,
     help="Print and check the plan, look for missing objects, and change nothing.",
@@ -95,15 +101,17 @@ def command(  # noqa: PLR0913  one for each option
     without_schemas: bool,
     skip_damaged: bool,
     offset_gap: int,
+    insecure: bool,
     dry_run: bool,
     as_json: bool,
 ) -> int:
     """Restore topics with their offsets, settings, groups and dead letters from a backup.
 
-    Without --topics, users and ACLs are restored too. The target may have any number of brokers. A
-    topic that holds other records is never changed. Run the same command again to continue after an
-    interruption. Tiered topics are copied last, and the others open without waiting for them.
-    Groups wait for each topic until their progress is back.
+    Without --topics, users and ACLs are restored too, except those that were removed later. The
+    target may have any number of brokers. A topic that holds other records is never changed. Run
+    the same command again to continue after an interruption. Tiered topics are copied last, and
+    the others open without waiting for them. Groups wait for each topic until their progress is
+    back.
 
     Exit codes: 0 everything is back; 1 a part is missing or out of date; 3 refused; 6 an object is
     missing or corrupt.
@@ -131,8 +139,8 @@ def command(  # noqa: PLR0913  one for each option
         restore = Restore(selection, written, choice, warn)
         _print_plan(selection, restore, as_json=as_json)
         restore.check()
-        for text in warnings_about_readers(selection, restore, written):
-            warn(text)
+        if not insecure:
+            check_readers(selection, restore, written)
         if not offset_gap and not suffix:
             say(_REUSED_OFFSETS)
         _run(restore, connection, dry_run=dry_run)
