@@ -1,7 +1,7 @@
 """The operation behind `Admin.compact_topic`, which compacts all partitions of a topic at once."""
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 import msgspec
 
@@ -98,14 +98,3 @@ def _ask(
         for one, response in zip(chunk, responses, strict=True):
             found[one] = response.expect(CompactResponse)
     return found
-
-
-def moved_keys_warning(topic: str, config: Mapping[str, str]) -> str:
-    """Return what adding partitions means for a compacted topic, or "" for any other topic."""
-    if "compact" not in config.get("cleanup.policy", ""):
-        return ""
-    return (
-        f"topic {topic} is compacted, and existing keys may now map to other partitions, where "
-        "new values and tombstones do not replace their old records; to delete such a record, "
-        "send a tombstone to its old partition"
-    )

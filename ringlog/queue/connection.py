@@ -70,7 +70,7 @@ class Connection:
                     if not grow or len(topic.partitions) >= partitions:
                         return topic
                     with contextlib.suppress(InvalidPartitions):  # another client was faster
-                        await self.admin.add_partitions(name, partitions)
+                        await self.admin.add_partitions(name, partitions, force=True)
                         continue
             await timers.sleep(_RETRY_S)
         raise RinglogError(

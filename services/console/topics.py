@@ -4,7 +4,6 @@ from starlette.responses import Response
 
 from ringlog.broker.config.topic import FIXED_AT_CREATION, IMPLEMENTED, SETTINGS
 from ringlog.client import RinglogError
-from ringlog.client.admin.compaction import moved_keys_warning
 from ringlog.services.console.overview import TopicRow, in_parallel, plural, topic_row
 from ringlog.services.console.visit import Outcome, Visit, url
 
@@ -77,11 +76,8 @@ def partitions(visit: Visit) -> Response:
 def add_partitions(visit: Visit) -> Outcome:
     """Increase a topic's partition count."""
     name, total = visit.text("topic"), visit.required_number("total")
-    config = visit.admin.describe_topic(name).config
     visit.admin.add_partitions(name, total)
     text = f"Topic {name} now has {total} partitions."
-    if warning := moved_keys_warning(name, config):
-        text += f" Warning: {warning}."
     return Outcome(text, url("topics", name, "partitions"))
 
 

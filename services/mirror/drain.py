@@ -12,6 +12,7 @@ from contextlib import suppress
 from ringlog.client.errors import MirrorConflict, RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.protocol.mirror import Lineage, Site, lineage_of
+from ringlog.registry.history import is_tiered
 from ringlog.services.mirror.comparison import Prefix, compare, divergences
 from ringlog.services.mirror.lineages import check_room
 from ringlog.services.mirror.replication import Progress, Replication
@@ -136,6 +137,8 @@ class Drain:
     def _stop_refused_topics(self, progress: Progress) -> bool:
         """Mark the topics that have no copy, so that they are read-only like the others.
 
+        A tiered topic cannot be marked, and stays writable.
+
         Returns:
             True if all of them were marked already.
         """
@@ -143,7 +146,7 @@ class Drain:
         marks = [
             set_lineage(site, topic, Lineage(topic.topic_uuid.hex(), site.epoch))
             for topic in (topics[name] for name in progress.plan.problems if name in topics)
-            if lineage_of(topic.config) is None
+            if lineage_of(topic.config) is None and not is_tiered(topic.config)
         ]
         self.source.change_topics(marks)  # after an error, the next step tries again
         return not marks

@@ -22,7 +22,6 @@ from ringlog.services.mirror.differences import (
     group_differences,
     missing_copies,
     missing_records,
-    tiered_topics,
     unfinished_rebuilds,
 )
 from ringlog.services.mirror.sites import SURVEY_TIMEOUT_MS, Problems, log
@@ -51,7 +50,6 @@ def _checks(tombstones: TombstoneCheck, exported: Exported) -> list[tuple[str, C
         ("rebuilt topics", unfinished_rebuilds, True),
         ("deleted topics", deleted_topics, True),
         ("compacted topics", tombstones, True),
-        ("tiered topics", tiered_topics, False),
         ("deleted records", deleted_records, False),
         ("missing records", missing_records, False),
         ("groups", partial(group_differences, exported=exported), False),

@@ -112,14 +112,19 @@ def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
     return (topic for topic in topics if topic.name in names)
 
 
-def tiered_matches(source: Survey, pattern: str) -> list[SiteTopic]:
-    """Return the topics that would be selected if they were not tiered."""
+def tiered_refusals(source: Survey, pattern: str) -> dict[str, str]:
+    """Return the topics that would be selected if they were not tiered, each with its refusal."""
     tiered = [topic for topic in source.topics.values() if is_tiered(topic.config)]
     if not tiered:
-        return []
+        return {}
     names = [topic.name for topic in selected(source, pattern)]
     owned = Ownership(source.topics.values()).followers(names, lambda one: one.is_copied_with_owner)
-    return [one for one in tiered if one in owned or re.fullmatch(pattern, one.name)]
+    return {
+        one.name: f"topic {one.name!r} is tiered, and cannot be mirrored (leave it out with "
+        "mirror run --topics, and rely on its backup)"
+        for one in tiered
+        if one in owned or re.fullmatch(pattern, one.name)
+    }
 
 
 def conflict(site: SiteClient, topic: SiteTopic, copy: SiteTopic | None) -> str:
@@ -179,7 +184,8 @@ def sync_topics(
     source: SiteClient, target: SiteClient, here: Survey, there: Survey, held: Collection[str] = ()
 ) -> TopicPlan:
     """Take the next step for every selected topic but those `held`, based on the two surveys."""
-    routes, outdated, problems = [], [], {}
+    routes, outdated = [], []
+    problems = tiered_refusals(here, here.record.topics)
     marks, changes, emptied = [], [], []
     for topic in (one for one in selected(here, here.record.topics) if one.name not in held):
         ours, copy = lineage_of(topic.config), there.topics.get(topic.name)

@@ -83,9 +83,17 @@ class AnyPattern(_Combined):
 
 
 class LastOne(_Combined):
-    """Something that a command takes only one of, such as a file of settings or a broker id."""
+    """Something that a command takes only one of, such as a file of settings."""
 
     def combine(self, values: list[str]) -> str:
         """Return the last, with a warning."""
         click.echo(f"warning: {self.opts[0]} is repeated; only {values[-1]!r} is read", err=True)
         return values[-1]
+
+
+class OnlyOne(_Combined):
+    """Something for which an answer about the last value would be taken to cover them all."""
+
+    def combine(self, values: list[str]) -> str:
+        """Refuse them."""
+        raise ValueError(f"it is repeated ({', '.join(values)}); give one at a time.")

@@ -39,7 +39,7 @@ class PartitionCreator:
         count = network.metadata.left_behind.get(topic)
         if count is None or now_ms < self._not_before_ms.get(topic, now_ms):
             return
-        body: Message = AddPartitionsRequest(topic, count, timeout_ms)
+        body: Message = AddPartitionsRequest(topic, count, timeout_ms, force=True)
         if network.metadata.topic(topic) is None:
             body = CreateTopicRequest(topic, count, -1, {}, self._rng.randbytes(16), timeout_ms)
 

@@ -179,7 +179,7 @@ def test_only_a_copy_of_the_data_directory_stops_the_expiry(site, monkeypatch, c
         shutil.copytree(other, folder, dirs_exist_ok=True)
     with type(source)(folder, object_store=site.url, metrics_listen="127.0.0.1:0") as broker:
         code, text = site.run("backup", "now", "--full", "-b", broker.address)
-        assert (code, "deleted records stay in the store" in text) == (0, is_copy)
+        assert (code, "deleted records stay in the store" in text) == (int(is_copy), is_copy)
         assert site.now(broker)["is_shared"] == is_copy
         assert is_expiry_suspended(broker) == is_copy
         assert site.run("backup", "claim", "--yes", "-b", broker.address)[0] == 0

@@ -8,7 +8,8 @@ from confluent_kafka import admin as cka
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import replicas
-from ringlog.client import Admin, Consumer
+from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.client.errors import InvalidConfig
 from tests.features.kafka.clients import error_of, produce, result
 from tests.features.kafka.wire import batch
 
@@ -92,3 +93,19 @@ def test_log_sizes_and_producers_are_described(broker):
         known, missing = found.topics[0].partitions
         assert known.active_producers == [replicas.ProducerState(7, 1, 4, -1, -1)]
         assert missing.error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
+
+
+def test_a_compacted_topic_grows_only_while_it_is_empty_or_by_force(broker, admin):
+    with Admin(broker.address) as native:
+        native.create_topic("c", config={"cleanup.policy": "compact"})
+        result(admin.create_partitions([cka.NewPartitions("c", 2)]))
+        native.add_partitions("c", 3)
+        with BatchProducer(broker.address) as producer:
+            producer.send("c", b"value", key=b"key", partition=2)
+        with pytest.raises(InvalidConfig, match="is compacted"):
+            native.add_partitions("c", 4)
+        for is_trial in (True, False):
+            with pytest.raises(ck.KafkaException, match="is compacted"):
+                result(admin.create_partitions([cka.NewPartitions("c", 4)], validate_only=is_trial))
+        native.add_partitions("c", 4, force=True)
+        assert len(native.describe_topic("c").partitions) == 4

@@ -109,7 +109,8 @@ def test_import(tmp_path, capfd):
         references = [{"name": "Item", "subject": "z", "version": 1}]
         rest.register("a", record(item="Item"), references=references)
         rest.put("/config/a", json={"compatibility": "FULL"})
-        assert "its schemas are not copied" in run(empty, "--dry-run")[1]
+        assert "seems to hold schema ids" in run(empty, "--dry-run")[1]
+        assert run(empty)[0] == 3
         assert run(empty, "--dry-run", "--source-registry", url)[0] == 0
         with Admin(empty.address) as admin:
             assert not admin.list_topics()

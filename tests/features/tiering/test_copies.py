@@ -6,13 +6,16 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidConfig
-from ringlog.services.mirror.status import differences_between
+from ringlog.services.mirror.pairing import Options
+from ringlog.services.mirror.run import Mirror
+from ringlog.services.mirror.sites import MirrorRefused
 from tests.features.backup.conftest import contents
 from tests.features.backup.workloads import ask
 from tests.features.tiering.conftest import TIERED, create, fill, offload, rows, start
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair
+from tests.fixtures.waiting import until
 
 
 def tiered_target(site):
@@ -97,17 +100,24 @@ def test_deleting_a_backup_keeps_the_histories_unless_they_are_named(site):
     assert not any(site.store.iterdir())
 
 
-def test_a_mirror_names_the_tiered_topics_that_it_leaves_out(site, tmp_path):
+def test_a_tiered_topic_stops_a_first_start_and_a_planned_switch(site, tmp_path):
     with Pair(tmp_path, object_store=site.url) as pair:
         create(pair.first)
         make_topic(pair.first.address, "orders", 3)
-        with pair.mirror():
-            pair.wait_for_copy("orders")
+        with pytest.raises(MirrorRefused, match="'t' is tiered"):
+            Mirror(pair.first.client, pair.second.client, Options()).run()
+        pair.copy("orders", topics="orders")
         with pytest.raises(InvalidConfig, match="cannot be mirrored"):
             pair.first.admin.alter_topic("orders", TIERED)
-        found = differences_between(pair.first.client, pair.second.client)
-        assert any("'t' is left out" in one.text for one in found)
-        assert "t" not in pair.second.admin.list_topics()
+        with pair.mirror(topics=".*"):
+            until(lambda: pair.second.record.topics == pair.first.record.topics == ".*")
+        code, text = site.run("mirror", "status", "--target", pair.second.address)
+        assert (code, "refused" in text) == (1, True)
+        with pytest.raises(MirrorRefused, match="'t' is tiered"):
+            pair.promote(pair.second)
+        assert pair.first.record.role == "primary"
+        promoted = pair.promote(pair.second, force=True)
+        assert (promoted.is_drained, len(promoted.left_behind)) == (False, 1)
 
 
 def test_a_tiered_topic_that_is_imported_into_a_mirrored_cluster_is_mirrored(site, tmp_path):

@@ -402,7 +402,7 @@ def delete_records(run):
 @step(weight=1)
 def add_partition(run):
     run.model.add_partition()
-    run.system.admin.add_partitions(TOPIC, len(run.model.logs))
+    run.system.admin.add_partitions(TOPIC, len(run.model.logs), force=True)
 
 
 @step(weight=1.5)

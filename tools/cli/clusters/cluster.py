@@ -23,7 +23,7 @@ from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, jso
 from ringlog.tools.cli.output import counted, print_json, print_table, print_text, say, time_text
 from ringlog.tools.cli.zookeeper import password as zookeeper_password
 from ringlog.tools.launch.cluster_command import local
-from ringlog.tools.launch.repeated_options import LastOne
+from ringlog.tools.launch.repeated_options import LastOne, OnlyOne
 
 MAX_SHOWN_PROBLEMS = 50
 """Maximum rows in the table of problems. `--json` lists all that the broker reported."""
@@ -260,7 +260,7 @@ def _broker_state(*, registered: bool, connected: bool) -> str:
 @command.command(name="can-stop")
 @click.option(
     "--broker",
-    cls=LastOne,
+    cls=OnlyOne,
     required=True,
     type=click.IntRange(0),
     metavar="ID",

@@ -1,6 +1,6 @@
 """What `ringlog import kafka` does about the schemas of the records that it copies."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -26,7 +26,6 @@ class Schemas:
     url: str | None
     is_left_out: bool
     config: ClientConfig
-    warn: Callable[[str], None]
 
     def __post_init__(self) -> None:
         if self.url is not None and self.is_left_out:
@@ -46,14 +45,12 @@ class Schemas:
                 return registries.conflicts()
         if not (names := run.topics_that_need_schemas()):
             return []
-        text = f"topic {names[0]!r} seems to hold schema ids, and its schemas are not copied"
-        hint = (
-            "give --source-registry URL, or --without-schemas to keep using the source's registry"
+        text = (
+            f"topic {names[0]!r} seems to hold schema ids, which would mean other schemas on the "
+            "target; give --source-registry URL, or --without-schemas to keep using the source's "
+            "registry"
         )
-        if has_records(target, SCHEMAS_TOPIC):  # asked last, as it needs a right on that topic
-            return [f"{text}, but the target has schemas with ids of its own; {hint}"]
-        self.warn(f"{text}; {hint}")
-        return []
+        return [text]
 
     def copy(self, run: "KafkaImport", target: Target) -> None:
         """Copy the schemas that the source has now, if asked to. Raises ImportRefused."""

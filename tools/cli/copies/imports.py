@@ -141,7 +141,7 @@ def kafka(  # noqa: PLR0913  one for each option
 
     servers = bootstrap_addresses(source, {}, "--source")
     connect = partial(_connected, servers, source_config, config, patterns, warn, insecure=insecure)
-    schemas = Schemas(url=source_registry, is_left_out=without_schemas, config=config, warn=warn)
+    schemas = Schemas(url=source_registry, is_left_out=without_schemas, config=config)
     followed = retry_outages(partial(_follow, connect, schemas)) if follow and not dry_run else {}
     with connect(is_patient=False) as (run, written):
         topics, problems = (_dry_run if dry_run else _copy)(run, written, schemas)

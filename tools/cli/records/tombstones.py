@@ -25,6 +25,5 @@ def _warn(topic: str, bootstrap_servers: str | None) -> None:
             say(
                 "warning: a tombstone deletes its key only in its own partition, which was chosen "
                 "by crc32, as ringlog and librdkafka do; for keys from Java or kafka-python, send "
-                "it again with --partitioner murmur2, and for keys written before partitions were "
-                "added, with --partition"
+                "it again with --partitioner murmur2"
             )

@@ -111,6 +111,7 @@ def test_patterns_add_up_but_zookeeper_hosts_do_not(capsys):
     [
         ("dlq redrive", "t g --match (a --match b)", "not a regular expression"),
         ("dlq redrive", r"t g --match (a) --match (b)\1", "by its number"),
+        ("cluster can-stop", "--broker 1 --broker 2", "one at a time"),
     ],
 )
 def test_values_that_cannot_add_up_are_refused(name, arguments, message):
@@ -124,7 +125,6 @@ def test_values_that_cannot_add_up_are_refused(name, arguments, message):
         ("broker", "--zookeeper a:1/x", "--zookeeper b:1/y"),
         ("broker", "--zookeeper a:1", "--zookeeper b:1"),
         ("import kafka", "--source a:1", "--source b:1 --target c:1"),
-        ("cluster can-stop", "--broker 1", "--broker 2"),
         ("restore", "--cluster a", "--from file:///backups --cluster b --target c:1"),
     ],
 )
