@@ -181,7 +181,7 @@ class TopicBackup(msgspec.Struct, frozen=True):
     name: str
     topic_uuid: bytes
     replication_factor: int
-    """0 on a standalone broker."""
+    """0 on a standalone broker, or if the topic leaves it to the cluster."""
     config: dict[str, str]
     done: Copy | None = None
     """The copy to restore."""

@@ -26,6 +26,7 @@ flag.
 import enum
 import re
 from collections.abc import Callable, Mapping, Sequence
+from typing import Literal
 
 import msgspec
 
@@ -66,6 +67,9 @@ class TopicState(enum.StrEnum):
 
 FIRST_FEATURE_LEVEL = 1
 """The lowest level that stored data can have. See `registry.features`."""
+
+
+FactorChoice = Literal["", "automatic", "stated"]
 
 
 class BrokerInfo(msgspec.Struct, frozen=True):
@@ -165,6 +169,11 @@ class TopicInfo(msgspec.Struct, frozen=True):
     """Registry version at which the topic last changed."""
     history: HistoryRecord | None = None
     """Set while the topic is tiered, and until the object store has a note that it no longer is."""
+    factor_choice: FactorChoice = ""
+    """Whether a user has named a replication factor below three, or left it to the cluster.
+
+    Empty if that is unknown, or if the topic has never had so few replicas. Needs feature level 12.
+    """
 
     @property
     def live_history(self) -> HistoryRecord | None:
@@ -298,6 +307,14 @@ def alter_topic(
     config.update((key, value) for key, value in changes.items() if value is not None)
     history = after_alteration(topic.history, config, state.version + 1 + now_ms)
     return _replaced(state, msgspec.structs.replace(topic, config=config, history=history))
+
+
+def choose_factor(state: RegistryState, name: str, choice: FactorChoice) -> RegistryState:
+    """Record who decides a topic's replication factor. May raise TopicMissing."""
+    topic = _require_live_topic(state, name, b"")
+    if topic.factor_choice == choice:
+        return state
+    return _replaced(state, msgspec.structs.replace(topic, factor_choice=choice))
 
 
 HistoryChange = Callable[[HistoryRecord], HistoryRecord | None]

@@ -19,6 +19,8 @@ def new_format_in(topic: TopicInfo) -> str:
         return f"store a setting of over {SHORT_SETTING_LENGTH} characters in topic {topic.name!r}"
     if "import.original" in topic.config:
         return f"give topic {topic.name!r} the ACLs of its original"
+    if topic.factor_choice:
+        return f"record the replication factor of topic {topic.name!r} as {topic.factor_choice}"
     return ""
 
 

@@ -6,6 +6,7 @@ again after it has lost the registry, which may have hidden that a broker was re
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -14,12 +15,14 @@ from ringlog.broker.cluster.balance_rules import Decision, Situation, decide, to
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.reassignment import Reassigner
 from ringlog.broker.cluster.reassignment_status import MoveChecker
+from ringlog.broker.cluster.replication_factor import DEFAULT_REPLICATION_FACTOR
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.runtime.interface import Timer
 from ringlog.client.errors import Busy
 from ringlog.registry.balance import Balance
+from ringlog.registry.errors import FeatureRefused, TopicMissing
 from ringlog.registry.model import BrokerInfo
-from ringlog.registry.plan import Plan
+from ringlog.registry.plan import Plan, PlanState
 
 R = TypeVar("R")
 
@@ -105,6 +108,12 @@ class Balancer:
         """Remember that an operator has applied or cancelled a plan. Like `update`."""
         broker = self._routing.known_brokers.get(plan.broker_id) or BrokerInfo(plan.broker_id, "")
         self.update(lambda record: record.after(plan, broker))
+        if plan.state is PlanState.RUNNING and plan.broker_id < 0:
+            changed = (move for move in plan.moves if len(move.after) != len(move.before))
+            for name in {m.topic for m in changed if len(m.after) < DEFAULT_REPLICATION_FACTOR}:
+                # Below feature level 12, no user's topic grows by itself.
+                with suppress(FeatureRefused, TopicMissing):
+                    self._registry.state_factor(name)
         return plan
 
     def explain(self) -> Callable[[], Decision]:
@@ -117,7 +126,8 @@ class Balancer:
             if found.start is None:
                 return found
             plan = found.start
-            return Decision(f"it is about to start a {plan.kind} plan for broker {plan.broker_id}")
+            whose = f" for broker {plan.broker_id}" if plan.broker_id >= 0 else ""
+            return Decision(f"it is about to start a {plan.kind} plan{whose}")
 
         return work
 

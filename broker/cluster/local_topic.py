@@ -10,6 +10,7 @@ from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot, identity_of
 from ringlog.client.errors import BrokerError, LeaderNotAvailable
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
+from ringlog.registry.placement.assign import placeholder_directory
 from ringlog.storage.shell import shell_command
 from ringlog.storage.state.partition_identity import PartitionIdentity
 
@@ -126,6 +127,8 @@ class LocalTopic:
         info = error.info() if error is not None else None
         state, epoch, report, size_bytes = ReplicaStatus.DOWN, NO_EPOCH, None, 0
         is_restricted = False
+        if self._is_for_former_directory(number):
+            return self.failed_state(number, _former_directory_error(self._broker_id))
         if self.is_creating(number):
             state = ReplicaStatus.READY
         elif slot.partition is not None and error is None:
@@ -152,6 +155,18 @@ class LocalTopic:
             lagging=slot.lagging if state is ReplicaStatus.LEADING else (),
         )
 
+    def _is_for_former_directory(self, number: int) -> bool:
+        """Return True if a new topic names a data directory that this broker no longer has.
+
+        The disk was replaced after the controller had read the brokers. The replica could not vote,
+        so a sole one would never lead. Failing makes the controller undo the creation.
+        """
+        if self.topic.state is not TopicState.CREATING:
+            return False
+        row = self.topic.partitions[number]
+        named = dict(zip(row.replicas, row.directories, strict=False)).get(self._broker_id)
+        return named not in {None, self._voter, placeholder_directory(self._broker_id)}
+
     def failed_state(self, number: int, error: BrokerError) -> ReplicaState:
         """Return the state to gossip after a failed creation or for invalid topic settings."""
         state = ReplicaStatus.FAILED if self.is_creating(number) else ReplicaStatus.DOWN
@@ -162,6 +177,13 @@ def _role(partition: Partition) -> tuple[ReplicaStatus, int]:
     if partition.is_leader:
         return ReplicaStatus.LEADING, partition.leader_epoch
     return ReplicaStatus.FOLLOWING, NO_EPOCH
+
+
+def _former_directory_error(broker_id: int) -> BrokerError:
+    return LeaderNotAvailable(
+        f"broker {broker_id} got a new data directory while the topic was being created",
+        hint="create the topic again",
+    )
 
 
 def _cannot_vote_error(topic: str) -> BrokerError:

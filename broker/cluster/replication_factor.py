@@ -3,12 +3,14 @@
 - An explicit factor is used or rejected, never changed.
 - The default is 3, or the number of known brokers if that is lower. It is 1 for `storage=memory`
   and for flush policies other than `majority`, which allow only one replica.
+- A topic that got fewer than 3 by default is raised to 3 by the balancer, once it can be.
 - Known brokers include those that are down but still have replicas. They get new replicas only if
   too few others are up (`registry.placement.assign.stand_ins`), and never a majority of them.
 """
 
 from collections.abc import Collection
 
+from ringlog.broker.cluster.reassignment_status import unmovable_error
 from ringlog.broker.cluster.topic_lifecycle import durability_warning, replication_factor_of
 from ringlog.client.errors import InvalidReplicationFactor
 from ringlog.client.protocol.owned_topics import Replicas, owner_of
@@ -135,16 +137,39 @@ def two_replica_warning(topic: TopicInfo) -> str:
     )
 
 
-def internal_topic_warning(topic: TopicInfo, brokers: int) -> str:
-    """Return a warning if one of ringlog's own topics dates from a smaller cluster, else ""."""
-    factor, wanted = replication_factor_of(topic), default_factor(brokers)
-    follows_cluster = topic.is_internal or owner_of(topic).kind.replicas is Replicas.CLUSTER
-    if not follows_cluster or factor >= wanted:
+def _follows_cluster(topic: TopicInfo) -> bool:
+    return topic.is_internal or owner_of(topic).kind.replicas is Replicas.CLUSTER
+
+
+def _lacks_replicas(topic: TopicInfo) -> bool:
+    """Return True if a topic has fewer than three replicas, and nobody is known to want that."""
+    return (
+        replication_factor_of(topic) < DEFAULT_REPLICATION_FACTOR
+        and topic.factor_choice != "stated"
+        and owner_of(topic).kind.replicas is not Replicas.OWNER
+        and unmovable_error(topic) is None
+    )
+
+
+def is_due_to_grow(topic: TopicInfo) -> bool:
+    """Return True if the balancer should raise a topic to three replicas."""
+    is_automatic = topic.factor_choice == "automatic" or _follows_cluster(topic)
+    return is_automatic and _lacks_replicas(topic)
+
+
+def few_replicas_warning(topic: TopicInfo, brokers: int) -> str:
+    """Return a warning if a topic dates from a smaller cluster, else ""."""
+    if brokers < DEFAULT_REPLICATION_FACTOR or not _lacks_replicas(topic):
         return ""
+    factor, wanted = replication_factor_of(topic), DEFAULT_REPLICATION_FACTOR
+    advice = "run " + shell_command("ringlog topic alter", topic.name, replication_factor=wanted)
+    if is_due_to_grow(topic):
+        advice = f"wait for the balancer to raise it, or {advice}"
+    else:
+        advice += f", or the same with {factor} to keep it"
     return (
         f"topic {topic.name}: replication factor {factor} in a cluster of {brokers} brokers, so "
-        "losing one broker can stop it; run "
-        + shell_command("ringlog topic alter", topic.name, replication_factor=wanted)
+        f"losing one broker can stop it; {advice}"
     )
 
 

@@ -40,7 +40,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, NOT_THERE
 from ringlog.registry.interface import NO_BROKER, Membership, Registry
-from ringlog.registry.model import BrokerInfo, TopicInfo, TopicState
+from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
 from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
@@ -179,9 +179,12 @@ class Routing:
 
     def _has_vote(self, topic: TopicInfo, number: int, broker_id: int, members: Membership) -> bool:
         row = topic.partitions[number]
+        return len(row.replicas) == 1 or self._has_assigned_directory(row, broker_id, members)
+
+    def _has_assigned_directory(self, row: Assignment, broker_id: int, members: Membership) -> bool:
         broker = self._known(members).get(broker_id)
         directory = "" if broker is None else broker.directory_id
-        if len(row.replicas) == 1 or not row.directories or not directory:
+        if not row.directories or not directory:
             return True
         return directory in row.directories
 
@@ -337,7 +340,9 @@ class Routing:
         ]
         if len(errors) == len(replicas):
             return Leader(NO_BROKER, last_epoch, error_from(errors[0]))
-        if len(replicas) == 1 and live_states and _is_about_to_lead(live_states[0]):
+        row = topic.partitions[number]
+        is_sole = len(replicas) == 1 and self._has_assigned_directory(row, replicas[0], members)
+        if is_sole and live_states and _is_about_to_lead(live_states[0]):
             # A sole replica is about to lead, even though its gossip does not say so yet.
             return Leader(replicas[0], last_epoch)
         return Leader(NO_BROKER, last_epoch, self._no_leader_error(topic, number, states, members))
@@ -415,4 +420,6 @@ class Routing:
 
 
 def _is_about_to_lead(state: ReplicaState | None) -> bool:
-    return state is None or state.state in {ReplicaStatus.READY, ReplicaStatus.FOLLOWING}
+    if state is None:
+        return True
+    return state.error is None and state.state in {ReplicaStatus.READY, ReplicaStatus.FOLLOWING}

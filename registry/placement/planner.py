@@ -188,6 +188,28 @@ def make_replication_plan(
     )
 
 
+def make_growth_plan(
+    factors: Mapping[str, int],
+    state: RegistryState,
+    brokers: Sequence[BrokerInfo],
+    plan_id: str,
+    now_ms: int,
+) -> Plan:
+    """Compute a plan that raises several topics to `factors`. There must be enough `brokers`."""
+    layout = Layout(state, brokers)
+    return Plan(
+        plan_id=plan_id,
+        kind=PlanKind.REPLICATION,
+        broker_id=NO_BROKER,
+        by_broker_id=NO_BROKER,
+        weight=0,
+        registry_version=state.version,
+        created_ms=now_ms,
+        moves=tuple(_owned_moves(layout, factors, lowered=())),
+        replicas=layout.replicas,
+    )
+
+
 def with_owned_topics(
     plan: Plan,
     factors: Mapping[str, int],

@@ -40,6 +40,7 @@ from ringlog.registry.model import (
     Assignment,
     BrokerInfo,
     DeletedTopic,
+    FactorChoice,
     Moving,
     RegistryState,
     TopicInfo,
@@ -234,6 +235,8 @@ class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     moving: Annotated[dict[BrokerId, _Moving], Meta(max_length=100_000)] = {}  # by partition number
     history: HistoryRecord | msgspec.UnsetType = msgspec.UNSET
     """Left out unless the topic is tiered."""
+    factor_choice: FactorChoice | msgspec.UnsetType = msgspec.UNSET
+    """Left out when empty, because it needs feature level 12."""
 
 
 class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -486,6 +489,7 @@ def _topic_node(topic: TopicInfo) -> _Topic:
         tuple(numbers),
         {n: _Moving(*msgspec.structs.astuple(m)) for n, m in moving if m is not None},
         topic.history or msgspec.UNSET,
+        topic.factor_choice or msgspec.UNSET,
     )
 
 
@@ -523,6 +527,7 @@ def _topic_info(path: str, name: str, node: _Topic) -> TopicInfo:
         bytes.fromhex(node.request_id),
         node.version,
         None if node.history is msgspec.UNSET else node.history,
+        "" if node.factor_choice is msgspec.UNSET else node.factor_choice,
     )
 
 

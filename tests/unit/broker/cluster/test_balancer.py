@@ -6,6 +6,7 @@ from ringlog.client.errors import BrokerError
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import messages as m
 from ringlog.registry.balance import Balance, Mark
+from ringlog.registry.model import choose_factor
 from ringlog.registry.zookeeper import znodes
 from tests.unit.broker.plans_bench import apply, cancel, current_assignment, is_done, plan
 from tests.unit.broker.replicated import Replicated
@@ -174,3 +175,22 @@ def test_format_1_of_the_record_decodes():
     )
     expected = Balance(heals_by_default=True, automatic_plan="ab", marks=(Mark(4, "d", 1, 0),))
     assert znodes.decode(znodes.BALANCE, stored, Balance) == expected
+
+
+def test_a_topic_whose_low_factor_has_no_known_reason_is_at_risk_until_it_is_stated():
+    def problems():
+        body = c.DescribeClusterRequest()
+        return ask(cluster, m.ApiKey.DESCRIBE_CLUSTER, body, c.DescribeClusterResponse).warnings
+
+    cluster = cluster_of()
+    create(cluster, "single", 1, 1)
+    assert not problems()
+    registry = cluster.controller.registry
+    registry._change(lambda state: choose_factor(state, "single", ""))  # as before level 12
+    cluster.advance(2 * AFTER_MS)
+    assert cluster.shared.plans == []
+    assert "or the same with 1 to keep it" in problems()[0]
+    body = c.MakePlanRequest("replication", -1, -1, 0, 10_000, "single", 1)
+    with pytest.raises(BrokerError, match="already has"):
+        ask(cluster, m.ApiKey.MAKE_PLAN, body, c.PlanDescription)
+    assert not problems()

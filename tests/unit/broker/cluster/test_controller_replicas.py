@@ -324,6 +324,7 @@ def test_weak_durability_settings_require_one_replica(config: dict[str, str]) ->
     cluster = ClusterBench(3)
     for factor in (2, 3):
         reply = cluster.controller.send(m.ApiKey.CREATE_TOPIC, _settings_body(factor, **config))
+        cluster.settle()
         with pytest.raises(InvalidConfig, match=f"needs replication factor 1, .* has {factor}"):
             reply.result(m.CreateTopicResponse)
     reply = cluster.controller.send(m.ApiKey.CREATE_TOPIC, _settings_body(LEFT_OUT, **config))

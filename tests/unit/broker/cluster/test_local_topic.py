@@ -54,3 +54,9 @@ def test_leader_reports_its_term_and_follower_reports_following() -> None:
         rows[number] = share.replica_state(0, share.slots[0])
     assert (rows[1].state, rows[1].leader_epoch) == (ReplicaStatus.LEADING, 1)
     assert (rows[2].state, rows[2].leader_epoch) == (ReplicaStatus.FOLLOWING, NO_EPOCH)
+
+
+def test_a_new_topic_that_names_the_brokers_former_directory_fails() -> None:
+    share = LocalTopic(msgspec.structs.replace(TOPIC, state=TopicState.CREATING), 7, "new")
+    assert share.replica_state(0, share.new_slot(0)).state is ReplicaStatus.FAILED
+    assert share.replica_state(2, share.new_slot(2)).state is ReplicaStatus.READY

@@ -377,3 +377,12 @@ def test_admin_requests_fail_without_the_registry(
     assert type(error) is kind
     assert error is not None
     assert (error.cause, error.hint) == ("gone", "wait")
+
+
+def test_sole_replica_on_a_replaced_disk_is_not_about_to_lead() -> None:
+    world = World(2)
+    world.gossip.say(2, ReplicaStatus.FOLLOWING)
+    assert world.leader.broker_id == 2
+    replaced = (BrokerInfo(2, "b2:5", directory_id="new"),)
+    world.registry.members = msgspec.structs.replace(world.registry.members, brokers=replaced)
+    assert isinstance(world.leader.error, LeaderNotAvailable)
