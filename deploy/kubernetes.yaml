@@ -15,6 +15,31 @@ spec:
     - {name: kafka, port: 9092}
     - {name: metrics, port: 9555}
 ---
+# The metrics port has no login, and shows the names of topics, groups and users.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: ringlog
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: ringlog}
+  policyTypes: [Ingress]
+  ingress:
+    # These ports need a key or a login. The last two are the external listeners.
+    - ports: [{port: 5555}, {port: 9092}, {port: 6555}, {port: 9093}]
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: ringlog}
+      ports: [{port: 5556}]
+    # Replace these labels with those of your Prometheus. The probes come from the node, which a
+    # policy never blocks.
+    - from:
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: monitoring}
+          podSelector:
+            matchLabels: {app.kubernetes.io/name: prometheus}
+      ports: [{port: 9555}]
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -133,7 +158,7 @@ spec:
             - {name: keys, mountPath: /etc/ringlog/keys, readOnly: true}
             - {name: tls, mountPath: /etc/ringlog/tls, readOnly: true}
       volumes:
-        - name: keys
+        - name: keys # broker.key, and zookeeper.auth, which the broker finds beside it
           secret: {secretName: ringlog-keys, defaultMode: 0440}
         - name: tls
           secret: {secretName: ringlog-tls, defaultMode: 0440}

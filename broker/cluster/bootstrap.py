@@ -14,7 +14,13 @@ from collections.abc import Callable
 
 from ringlog.broker.cluster.adoption import adopt, delete_stale_cache
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.config.credentials import check_key_file, read_credentials
+from ringlog.broker.config.credentials import (
+    check_key_file,
+    check_zookeeper_protected,
+    read_credentials,
+    zookeeper_auth_file,
+)
+from ringlog.broker.security.keys import check_users_enforced
 from ringlog.registry.interface import Registry
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.standalone import StandaloneRegistry
@@ -47,6 +53,7 @@ def open_data(
     broker_id = BrokerId(config.broker_id)
     if not config.zookeeper:
         return open_data_directory(directory, cluster_id=None, broker_id=broker_id, rng=rng)
+    check_zookeeper_protected(config)
     found = peek_identity(directory)
     check_identity(
         directory,
@@ -101,12 +108,13 @@ def open_registry(
         stopping=stopping,
         has_bound=advertises_listen_addresses(config),
     )
-    if config.adopt:
-        try:
+    try:
+        check_users_enforced(config, registry.view().access)
+        if config.adopt:
             adopt(data, registry, cluster_id=cluster_id, broker_id=BrokerId(config.broker_id))
-        except BaseException:
-            registry.close()
-            raise
+    except BaseException:
+        registry.close()
+        raise
     return registry
 
 
@@ -125,7 +133,7 @@ def zookeeper_settings(config: BrokerConfig) -> ZooKeeperSettings:
         session_timeout_ms=config.zookeeper_session_timeout_ms,
         start_timeout_ms=config.zookeeper_start_timeout_ms,
         join_wait_ms=config.zookeeper_join_wait_ms,
-        credentials=read_credentials(config.zookeeper_auth_file),
+        credentials=read_credentials(zookeeper_auth_file(config)),
         tls_ca=config.zookeeper_tls_ca,
         tls_certificate=config.zookeeper_tls_certificate,
         tls_key=config.zookeeper_tls_key,

@@ -304,7 +304,8 @@ class BrokerConfig:
     zookeeper_auth_file: str = setting(
         "",
         "File containing `USER:PASSWORD` for ZooKeeper digest authentication. Must "
-        "have mode 0600 or 0440. If empty, the broker does not authenticate.",
+        "have mode 0600 or 0440. If empty, a broker with keys uses `zookeeper.auth` beside its "
+        "`broker_key`, even without TLS, and a broker without keys does not authenticate.",
         is_path=True,
     )
     zookeeper_tls_ca: str = setting(

@@ -6,9 +6,10 @@ users can open is rejected; `storage.fs.local` does that check.
 
 from typing import Final, NamedTuple
 
-from ringlog.broker.config.broker import ConfigError
+from ringlog.broker.config.broker import BrokerConfig, ConfigError
+from ringlog.client.runtime.credentials import AUTH_FILE_NAME
 from ringlog.storage.errors import StorageError
-from ringlog.storage.fs.cross_platform import read_secret_file
+from ringlog.storage.fs.cross_platform import file_beside, read_secret_file
 
 _LIMIT_BYTES: Final = 1024
 _KEY_LIMIT_BYTES: Final = 64 * 1024
@@ -23,6 +24,24 @@ class Credentials(NamedTuple):
     def __repr__(self) -> str:
         """Hide the password, which would otherwise appear in the `repr` of any container too."""
         return f"Credentials(user={self.user!r}, password=...)"
+
+
+def zookeeper_auth_file(config: BrokerConfig) -> str:
+    """Return the setting of that name, or else the file beside the broker's key, or else ""."""
+    if config.zookeeper_auth_file or not config.broker_key:
+        return config.zookeeper_auth_file
+    return file_beside(config.broker_key, AUTH_FILE_NAME)
+
+
+def check_zookeeper_protected(config: BrokerConfig) -> None:
+    """Raise ConfigError if a cluster's broker requires keys, but has no password for ZooKeeper."""
+    if config.zookeeper and config.is_secured and not zookeeper_auth_file(config):
+        raise ConfigError(
+            "ZooKeeper holds the users and ACLs, so a broker with keys needs a password for it, "
+            f"but there is no {AUTH_FILE_NAME} beside {config.broker_key}",
+            hint="copy the file that ringlog keys init wrote, or set zookeeper_auth_file; for a "
+            "cluster that has had no password, see docs/operations/zookeeper.md",
+        )
 
 
 def read_credentials(path: str, setting: str = "zookeeper_auth_file") -> Credentials | None:

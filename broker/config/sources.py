@@ -1,8 +1,8 @@
 """Merge the broker's settings from a TOML file, the environment and command-line flags.
 
 Flags override the environment, which overrides the file, one setting at a time. An unknown name in
-the file is rejected, with a hint that fits the mistake. An unknown variable gets only a warning,
-because other programs also put variables into the environment.
+the file is rejected, with a hint that fits the mistake. So is a variable that is close to a
+setting's name. Any other variable gets only a warning, because applications share the prefix.
 
 TOML values must have the right type (`max_topics = "1"` is not a number), except that a duration or
 size may be a string with a unit. Environment values are converted to the setting's type.
@@ -61,6 +61,9 @@ _OTHER_NAMES = {
     "zookeeper_connect": "zookeeper",
 }
 """Names that users know from Kafka or from the flags, and the settings that they mean."""
+
+_APPLICATION_NAMES = frozenset({"host", "id", "port"})
+"""Variables that an application is as likely to have for its client."""
 
 _DEEP_NAME = re.compile(r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){32}""")
 """Matches a name with so many dotted parts that `tomllib`, which is quadratic, must not see it."""
@@ -168,6 +171,11 @@ def _from_environment(
             values[name] = _converted(name, text, variable)
         else:
             hint = _hint(name, spelled=lambda known: PREFIX + known.upper())
+            if _near_name(name) and name not in _APPLICATION_NAMES:
+                raise ConfigError(
+                    f"environment variable {variable} is not a known setting",
+                    hint=f"{hint} Correct it, or unset it for the broker",
+                )
             warn(f"environment variable {variable} is not a known setting and is ignored; {hint}")
     return values
 
@@ -193,18 +201,26 @@ def check_setting_name(name: str, where: str) -> None:
         raise ConfigError(f"{where} is not a known setting", hint=_hint(name))
 
 
+def _plain_name(name: str) -> str:
+    plain = re.sub(r"[.\s-]", "_", name.lower()).removeprefix(PREFIX.lower())
+    return _OTHER_NAMES.get(plain, plain)
+
+
+def _near_name(name: str) -> str:
+    """Return the setting that an unknown name very likely means, or ""."""
+    return "".join(difflib.get_close_matches(_plain_name(name), setting_names(), n=1, cutoff=0.8))
+
+
 def _hint(name: str, *, spelled: Callable[[str], str] = str) -> str:
     """Return advice for an unknown name. Suggest another name only if it is very likely meant."""
-    names = setting_names()
-    plain = re.sub(r"[.\s-]", "_", name.lower()).removeprefix(PREFIX.lower())
-    plain = _OTHER_NAMES.get(plain, plain)
+    names, plain = setting_names(), _plain_name(name)
     # Kafka's brokers have defaults for topics, such as `log.retention.ms` and `.hours`.
     dotted = re.sub(r"^log_", "", re.sub(r"_(hours|minutes)$", "_ms", plain)).replace("_", ".")
     if dotted in TOPIC_SETTINGS and plain not in names:
         return f"{dotted} is set for each topic: ringlog topic alter TOPIC --config {dotted}=VALUE"
-    near = difflib.get_close_matches(plain, names, n=1, cutoff=0.8)
+    near = _near_name(name)
     return (
-        f"did you mean {spelled(near[0])}?"
+        f"did you mean {spelled(near)}?"
         if near
         else "docs/reference/settings.md lists all settings"
     )

@@ -16,6 +16,7 @@ from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.credentials import ADMIN, BROKER, PLAINTEXT, Credentials
+from ringlog.registry.access import AccessState
 from ringlog.storage.errors import DiskFull
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.shell import shell_command
@@ -73,6 +74,17 @@ def check_keys_kept(config: BrokerConfig, directory: Directory) -> None:
             f"the broker in {directory.path} has run with keys required, but broker_key is not set",
             hint="set broker_key (--broker-key FILE); to drop the keys and let anyone who can "
             "connect do everything, start once with --no-require-keys",
+        )
+
+
+def check_users_enforced(config: BrokerConfig, access: AccessState) -> None:
+    """Raise ConfigError if a cluster has users, and this broker has no key to enforce them."""
+    if config.require_keys and not config.broker_key and (access.users or access.error):
+        raise ConfigError(
+            "the cluster has users and ACLs, but broker_key is not set, so this broker would let "
+            "anyone do everything",
+            hint="set broker_key (--broker-key FILE); while you switch the cluster to keys or away "
+            "from them, start with --no-require-keys",
         )
 
 

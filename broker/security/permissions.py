@@ -10,9 +10,10 @@
 - An administrative request is written to the audit log with its outcome, even if it is refused.
 """
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -23,6 +24,8 @@ from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.rights import Need
 from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized, reworded
+from ringlog.client.group.failures.pause import PAUSE_HINT
+from ringlog.client.group_info import for_group
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import group_admin as ga
@@ -49,8 +52,12 @@ TOPIC, GROUP, CLUSTER = Resource.TOPIC, Resource.GROUP, Resource.CLUSTER
 Needs = Callable[[Any], Iterable[Need]]
 """Returns the rights that a request needs."""
 
-Sees = Callable[[Resource, str], bool]
-"""Returns True if the user may describe the named resource."""
+
+class Sees(Protocol):
+    """Whether the user may describe a resource, or perform another operation on it."""
+
+    def __call__(self, resource: Resource, name: str, operation: Operation = ...) -> bool:
+        """Return the answer."""
 
 
 class PerPartition(NamedTuple):
@@ -180,7 +187,24 @@ def _visible_group(response: ga.DescribeGroupResponse, sees: Sees, _user: str) -
         for member in response.members
     ]
     rows = [row for row in response.partitions if sees(TOPIC, row.topic)]
-    return replace(response, members=members, partitions=rows)
+    return replace(response, members=members, partitions=rows, why=_visible_why(response, sees))
+
+
+_PAUSE_WITHOUT_TEXT = re.compile(
+    r"member .*?: [^:]*(: (\w+\.)*[A-Z]\w*(Error|Exception|Timeout)\b)?", re.DOTALL
+)
+
+
+def _visible_why(response: ga.DescribeGroupResponse, sees: Sees) -> str:
+    """Cut a pause's exception down to its class, unless the user could read it in a dead letter."""
+    if response.hint != for_group(PAUSE_HINT, response.group_id):
+        return response.why
+    topics = {row.topic for row in response.partitions}
+    topics.update(name for member in response.members for name in member.topics)
+    if sees(GROUP, response.group_id, READ) and all(sees(TOPIC, one, READ) for one in topics):
+        return response.why
+    found = _PAUSE_WITHOUT_TEXT.match(response.why)
+    return found[0] if found else "a member has paused"
 
 
 def _visible_transactions(
@@ -528,8 +552,8 @@ class _Guard:
             for row in served
         ]
 
-    def _sees(self, resource: Resource, name: str) -> bool:
-        return self._authorizer.allows(self.user, DESCRIBE, resource, name)
+    def _sees(self, resource: Resource, name: str, operation: Operation = DESCRIBE) -> bool:
+        return self._authorizer.allows(self.user, operation, resource, name)
 
     def _refused_topics(self) -> dict[str, ErrorInfo]:
         if self._permission.per_partition is None:

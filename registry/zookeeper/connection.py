@@ -321,17 +321,21 @@ class ZooKeeperLink:
         """Authenticate the session with another password too. May raise LinkLost."""
         self._wait(self._client.add_auth_async("digest", ":".join(credentials)), "/")
 
-    def transfer_rights(self, path: str, new: tuple[str, str]) -> bool:
+    def transfer_rights(self, path: str, new: tuple[str, str], *, closes: bool = True) -> bool:
         """Replace this link's credentials with `new` in a znode's ACL, and keep other entries.
 
-        Return True if the ACL now has `new`. May raise LinkLost or RegistryRefused.
+        With `closes`, `new` also replaces an entry that lets anyone write. Return True if the ACL
+        now has `new`. May raise LinkLost or RegistryRefused.
         """
-        assert self._settings.credentials is not None
-        old_id = make_digest_acl(*self._settings.credentials).id
+        old = self._settings.credentials
+        old_id = None if old is None else make_digest_acl(*old).id
         new_id = make_digest_acl(*new).id
         try:
             before, _ = self._wait(self._client.get_acls_async(path), path)
-            after = [ACL(acl.perms, new_id) if acl.id == old_id else acl for acl in before]
+            after = [
+                ACL(acl.perms, new_id) if acl.id == old_id or (closes and _is_open(acl)) else acl
+                for acl in before
+            ]
             if after != before:
                 self._wait(self._client.set_acls_async(path, after), path)
         except NoNodeError:

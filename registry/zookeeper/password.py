@@ -7,7 +7,7 @@ from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
 
 
 def change_password(settings: ZooKeeperSettings, new: tuple[str, str]) -> int:
-    """Give the rights of `settings.credentials` to `new`, and return the number of znodes.
+    """Give the rights of `settings.credentials`, or of everyone, to `new`. Count the znodes.
 
     The session has both passwords, so a second call finishes an interrupted one.
 
@@ -59,7 +59,7 @@ def _change_tree(link: ZooKeeperLink, new: tuple[str, str]) -> int:
             )
         count += 1
         waiting += [f"{path}/{name}" for name in listed[0]]
-    # The chroot has the password only if a broker created it.
-    if link.chroot and link.transfer_rights("/", new):
+    # The chroot has the password only if a broker created it. Otherwise others may use it too.
+    if link.chroot and link.transfer_rights("/", new, closes=False):
         count += 1
     return count

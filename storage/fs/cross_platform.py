@@ -37,6 +37,12 @@ def read_secret_file(path: str | os.PathLike[str], *, limit_bytes: int) -> bytes
     return data
 
 
+def file_beside(path: str, name: str) -> str:
+    """Return the path of the file `name` in the folder of `path`, or "" if there is none."""
+    beside = pathlib.Path(path).with_name(name)
+    return str(beside) if os.path.lexists(beside) else ""
+
+
 def read_certificate_file(path: str) -> bytes:
     """Read a file that anyone may read. Raises StorageError."""
     if sys.platform != "win32":

@@ -5,7 +5,9 @@ import threading
 from pathlib import Path
 
 import pytest
+from kazoo.exceptions import NoAuthError
 
+from ringlog.broker.config.broker import ConfigError
 from ringlog.client import (
     Admin,
     AuthenticationFailed,
@@ -20,11 +22,12 @@ from ringlog.registry.errors import RegistryRefused
 from ringlog.tools.cli import main
 from ringlog.tools.cli.security.keys import create_keys
 from ringlog.tools.launch.local_cluster import LocalCluster
+from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, wait_for_brokers
 from tests.fixtures.replicated_cluster import wait_until_in_sync
 from tests.fixtures.secured import SecuredBroker, add_user
 from tests.fixtures.waiting import until
-from tests.fixtures.zookeeper import zookeeper_client
+from tests.fixtures.zookeeper import login_beside, zookeeper_client
 
 
 def keys(*words):
@@ -101,6 +104,12 @@ def test_running_cluster_switches_to_keys_and_replaces_them(tmp_path, zookeeper,
                     wait_until_in_sync(cluster, "orders")
                     make_progress()
 
+            with monkeypatch.context() as patch:
+                patch.setenv("RINGLOG_ZOOKEEPER", zookeeper.hosts)
+                patch.setenv("RINGLOG_BROKER_ID", "1")
+                password = broker_key.with_name("zookeeper.auth")
+                assert main(["cluster", "zookeeper-password", str(password)]) == 0
+            make_progress()
             restart_all(RINGLOG_REQUIRE_KEYS="false")
             restart_all()
             keys("trust", *files, "--remove", "plaintext")
@@ -135,7 +144,7 @@ def test_users_are_refused_while_the_acls_cannot_be_read(tmp_path, zookeeper):
     with member(tmp_path, zookeeper.hosts) as broker, broker.admin() as admin:
         admin.create_topic("orders")
         key = broker.add_user("billing", topic="orders")
-    with zookeeper_client(zookeeper.hosts) as znodes:
+    with zookeeper_client(zookeeper.hosts, **login_beside(broker.broker_key)) as znodes:
         good, _ = znodes.get("/ringlog/access")
         znodes.set("/ringlog/access", good[:-5])
         (tmp_path / "data" / "cluster.json").unlink()
@@ -147,6 +156,21 @@ def test_users_are_refused_while_the_acls_cannot_be_read(tmp_path, zookeeper):
                     call()
             znodes.set("/ringlog/access", good)
             until(lambda: topics_seen(broker.address, key) == ["orders"])
+
+
+def test_keys_close_zookeeper_and_no_broker_starts_without_one_of_the_secrets(tmp_path, zookeeper):
+    with member(tmp_path, zookeeper.hosts) as broker:
+        broker.add_user("billing")
+    with zookeeper_client(zookeeper.hosts) as anyone, pytest.raises(NoAuthError):
+        anyone.get("/ringlog/access")
+    password = broker.broker_key.with_name("zookeeper.auth").rename(tmp_path / "elsewhere")
+    with pytest.raises(ConfigError, match=r"no zookeeper\.auth"), member(tmp_path, zookeeper.hosts):
+        pass
+    keyless = {"zookeeper": zookeeper.hosts, "broker_id": 2, "zookeeper_auth_file": str(password)}
+    with pytest.raises(ConfigError, match="has users"), InProcessBroker(tmp_path / "2", **keyless):
+        pass
+    with InProcessBroker(tmp_path / "2", require_keys=False, **keyless):
+        pass
 
 
 def test_acls_apply_without_zookeeper_and_are_republished(tmp_path, own_zookeeper):
@@ -181,7 +205,13 @@ def test_adoption_brings_the_users_unless_a_name_is_taken(tmp_path, zookeeper):
         until(lambda: topics_seen(broker.address, key) == ["orders"])
     with (
         pytest.raises(RegistryRefused, match="user 'billing' already exists"),
-        SecuredBroker(second, zookeeper=zookeeper.hosts, broker_id=2, adopt=True),
+        SecuredBroker(
+            second,
+            broker_key=str(broker.broker_key),
+            zookeeper=zookeeper.hosts,
+            broker_id=2,
+            adopt=True,
+        ),
     ):
         pass
 

@@ -92,19 +92,19 @@ def test_password_change_resumes_and_keeps_other_rights(zookeeper, change_passwo
         client.create("/ringlog/topics", acl=[old, monitor])
         client.create("/ringlog/topics/orders", acl=[old])
         client.set_acls("/ringlog", [new])  # as an interrupted run leaves it
-    for old_password, cause in (("wrong", "denied"), ("two", "already has the password")):
+    for old_password in ("wrong", "two"):
         code, text = change_password(old_password, "two")
         assert code != 0
-        assert cause in text
+        assert "denied" in text
     code, text = change_password("one", "two")
     assert code == 0
     assert "3 znodes" in text
     with session(zookeeper, "two") as client:
         assert client.get_acls("/ringlog/topics")[0] == [new, monitor]
         assert client.get_acls("/ringlog/topics/orders")[0] == [new]
-        client.create("/ringlog/open")
+        client.create("/ringlog/foreign", acl=[make_acl("world", "anyone", read=True)])
     with session(zookeeper, "one") as client, pytest.raises(NoAuthError):
         client.get("/ringlog/topics/orders")
     code, text = change_password("two", "three")
     assert code != 0
-    assert "/ringlog/open has neither the old nor the new password" in text
+    assert "/ringlog/foreign has neither the old nor the new password" in text

@@ -197,7 +197,7 @@ def test_world_writable_znodes_are_rejected_when_credentials_are_set(world: Regi
     for start in (lambda: world.fetch(settings), lambda: world.open(1, settings=settings)):
         with pytest.raises(RegistryRefused, match="/ringlog can be written by anyone") as info:
             start()
-        assert "setAcl -R" in info.value.hint
+        assert "zookeeper-password" in info.value.hint
     closed = [make_digest_acl("ringlog", "secret", all=True)]
     with world.client() as client:
         for path in reversed(znodes.FIXED_NODES):

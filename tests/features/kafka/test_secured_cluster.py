@@ -13,7 +13,7 @@ from tests.features.kafka.members import KIP_848, Member, poll_until
 from tests.features.kafka.secured import SecuredKafkaBroker, log_in
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
-from tests.fixtures.zookeeper import zookeeper_client
+from tests.fixtures.zookeeper import login_beside, zookeeper_client
 
 pytestmark = pytest.mark.cluster
 
@@ -64,7 +64,7 @@ def test_nobody_logs_in_while_the_acls_cannot_be_read(tmp_path, zookeeper):
     settings = {"zookeeper": zookeeper.hosts, "broker_id": 1, **kafka_tls(tmp_path)}
     with SecuredKafkaBroker(tmp_path, **settings) as broker:
         broker.add_kafka_user("billing", topic="t")
-    with zookeeper_client(zookeeper.hosts) as znodes:
+    with zookeeper_client(zookeeper.hosts, **login_beside(broker.broker_key)) as znodes:
         good, _ = znodes.get("/ringlog/access")
         znodes.set("/ringlog/access", good[:-5])
         (tmp_path / "data" / "cluster.json").unlink()

@@ -75,6 +75,19 @@ def test_services_and_budget_select_their_pods():
     assert budget["selector"] == MANIFESTS["StatefulSet", "ringlog"]["spec"]["selector"]
 
 
+def test_only_ports_with_a_login_are_open_to_all_pods():
+    policy, brokers = (
+        MANIFESTS[kind, "ringlog"]["spec"] for kind in ("NetworkPolicy", "StatefulSet")
+    )
+    assert policy["podSelector"] == brokers["selector"]
+    is_open = {
+        one["port"]: "from" not in rule for rule in policy["ingress"] for one in rule["ports"]
+    }
+    ports = brokers["template"]["spec"]["containers"][0]["ports"]
+    found = {one["name"]: is_open[one["containerPort"]] for one in ports}
+    assert found == {"clients": True, "kafka": True, "peers": False, "metrics": False}
+
+
 @pytest.mark.peers
 @pytest.mark.parametrize("version", ["1.32", "1.37"])
 def test_manifests_match_the_kubernetes_schemas(version):
@@ -222,7 +235,9 @@ def test_manifests_serve_both_protocols_and_the_console_with_keys(tmp_path, zook
     output_of("keys", "init", tmp_path)
     certificate, key = make_certificate(tmp_path)
     secrets = {
-        "ringlog-keys": {"broker.key": (tmp_path / "broker.key").read_bytes()},
+        "ringlog-keys": {
+            name: (tmp_path / name).read_bytes() for name in ("broker.key", "zookeeper.auth")
+        },
         "ringlog-tls": {
             "tls.crt": Path(certificate).read_bytes(),
             "tls.key": Path(key).read_bytes(),

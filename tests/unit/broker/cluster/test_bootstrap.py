@@ -17,7 +17,7 @@ from ringlog.broker.cluster.bootstrap import (
 )
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.registry.errors import RegistryUnreachable
-from ringlog.registry.model import BrokerInfo
+from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.standalone import StandaloneRegistry
 from ringlog.storage.errors import WrongDirectory
 from ringlog.storage.fs.local import RealDirectory
@@ -110,6 +110,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     """A stub for all calls to ZooKeeper."""
     stand_in = mock.Mock()
     stand_in.fetch_cluster_id.return_value = CLUSTER_ID
+    stand_in.ZooKeeperRegistry.open.return_value.view.return_value = RegistryState()
     for name in ("fetch_cluster_id", "ZooKeeperRegistry", "adopt", "delete_stale_cache"):
         monkeypatch.setattr(bootstrap, name, getattr(stand_in, name))
     return stand_in

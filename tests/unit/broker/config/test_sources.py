@@ -114,7 +114,13 @@ def test_kubernetes_service_variables_are_ignored_silently():
     )
 
 
-@pytest.mark.parametrize("name", ["RINGLOG_LISEN", "RINGLOG_PORT"])
+@pytest.mark.parametrize("name", ["LISEN", "BROKER_KEY_FILE", "BROKERKEY", "ZOOKEEPER_CONNECT"])
+def test_a_misspelled_variable_is_refused(name):
+    with pytest.raises(ConfigError, match=f"RINGLOG_{name} is not a known setting"):
+        warnings_for(**{f"RINGLOG_{name}": "x"})
+
+
+@pytest.mark.parametrize("name", ["RINGLOG_HOST", "RINGLOG_PORT"])
 def test_other_unknown_variables_get_a_warning(name):
     (warning,) = warnings_for(**{name: "5555"})
     assert f"{name} is not a known setting and is ignored; did you mean RINGLOG_LISTEN?" in warning
