@@ -117,7 +117,7 @@ def as_os_error() -> Iterator[None]:
 
     try:
         yield
-    except (BaseError, FileNotFoundError) as error:
+    except (BaseError, FileNotFoundError, NotImplementedError) as error:
         whole = " ".join(str(error).split())
         text = _VARYING.sub("", without_secrets(whole.partition(" Debug source")[0]))[:600]
         for pattern, cause, hint in _CAUSES:

@@ -33,6 +33,10 @@ _OWN_OPTIONS = (
 )
 """The last option with which a suggested command already names a cluster."""
 
+_AFTER_REFUSAL = re.compile(r"(?:to allow it,|grant itself any right,)[^;()]* run: $")
+"""What precedes a command that the refused user's key could not run."""
+
+ADMIN_KEY = "ADMIN_KEY_FILE"
 UNKNOWN_ADDRESS = "HOST:PORT"  # it is invalid, so a pasted command stops
 
 
@@ -95,7 +99,10 @@ def for_named_cluster(message: str, name: str = "", stream: TextIO | None = None
         if found["command"] is None:
             return found[0]
         own = re.compile(_OWN_OPTIONS).match(message, found.end())
-        return f"{found[0]} {join(_options(named, found[0], own[1] if own else ''))}".rstrip()
+        cluster = named
+        if _AFTER_REFUSAL.search(message, 0, found.start()) and named.credentials is not None:
+            cluster = named._replace(credentials=ADMIN_KEY)
+        return f"{found[0]} {join(_options(cluster, found[0], own[1] if own else ''))}".rstrip()
 
     return re.sub(rf"{skipped}|(?<![\w/.-])(?P<command>{COMMAND})", complete, message)
 

@@ -225,6 +225,11 @@ class BrokerConfig:
         "are not authenticated. Also allow sending credentials to a remote ZooKeeper "
         "without TLS.",
     )
+    allow_data_in_memory: bool = setting(
+        False,  # noqa: FBT003  the default of a boolean field
+        "Allow a `data_dir` on tmpfs, which a reboot erases, although the broker listens on an "
+        "address that other machines can reach.",
+    )
     in_container: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
         "Warn at the start if the broker listens only on loopback, which a container's published "
@@ -691,6 +696,17 @@ class BrokerConfig:
     def group_idle_ms(self) -> int:
         """The time without members after which a consumer group is idle."""
         return self.group_offsets_retention_ms or GROUP_IDLE_MS
+
+    @property
+    def is_local(self) -> bool:
+        """Whether only clients on this machine can connect."""
+        listeners = (
+            self.listen_endpoint,
+            self.external_listen_endpoint,
+            self.kafka_listen_endpoint,
+            self.kafka_external_listen_endpoint,
+        )
+        return all(one.is_loopback for one in listeners if one)
 
     @property
     def is_secured(self) -> bool:

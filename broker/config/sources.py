@@ -76,6 +76,7 @@ def build_config(
     *,
     toml: str = "",
     toml_name: str = "the configuration file",
+    resolve_path: Callable[[str, str], str] = lambda _name, text: text,
     environment: Mapping[str, str],
     flags: Mapping[str, object],
     default_data_dir: str | None = None,
@@ -86,6 +87,7 @@ def build_config(
     Args:
         toml: The contents of the configuration file, or "" if there is none.
         toml_name: The file's path, for error messages.
+        resolve_path: Given a setting and a path from the file, returns the path to use.
         environment: The process environment. Only `RINGLOG_*` variables are used.
         flags: Command-line values by setting name. None means that the flag was not given.
         default_data_dir: The `data_dir` to use if no source has one.
@@ -96,9 +98,14 @@ def build_config(
     """
     values: dict[str, object] = {}
     values.update(_from_toml(toml, toml_name))
-    in_file = values.get("data_dir")
-    values.update(_from_environment(environment, warn))
+    overrides = _from_environment(environment, warn)
     given = {name: value for name, value in flags.items() if value is not None}
+    paths = {one.name for one in dataclasses.fields(BrokerConfig) if one.metadata["is_path"]}
+    for name in paths & values.keys() - overrides.keys() - given.keys():
+        if isinstance(text := values[name], str):
+            values[name] = resolve_path(name, text)
+    in_file = values.get("data_dir")
+    values.update(overrides)
     for name in given:
         check_setting_name(name, f"flag --{name.replace('_', '-')}")
     values.update(given)

@@ -15,7 +15,9 @@
 See the ZooKeeper Programmer's Guide, "ZooKeeper Watches" and "Access Control using ACLs".
 """
 
+import base64
 import enum
+import hashlib
 import logging
 import threading
 import time
@@ -38,7 +40,7 @@ from kazoo.exceptions import (
 from kazoo.handlers.threading import AsyncResult, KazooTimeoutError
 from kazoo.protocol.states import EventType, KazooState, WatchedEvent, ZnodeStat
 from kazoo.retry import KazooRetry
-from kazoo.security import ACL, Permissions, make_digest_acl
+from kazoo.security import ACL, Id, Permissions
 
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.zookeeper.kazoo_handler import Handler, ZooKeeperSettings
@@ -296,6 +298,10 @@ class ZooKeeperLink:
 
     # ---- writes -------------------------------------------------------------------------------
 
+    def check_may_create(self) -> None:
+        """Raise RegistryRefused if this link's password must not protect a new registry."""
+        check_new_password(self._settings.credentials)
+
     def make_chroot(self) -> None:
         """Create the chroot znode if it does not exist.
 
@@ -306,6 +312,7 @@ class ZooKeeperLink:
         # ZooKeeper checks the parent's ACL first, so it can deny creating a znode that exists.
         if self.owner("/") is not None:
             return
+        self.check_may_create()
         try:
             self._wait(self._client.create_async("/"), "/")
         except NodeExistsError:
@@ -327,20 +334,19 @@ class ZooKeeperLink:
         With `closes`, `new` also replaces an entry that lets anyone write. Return True if the ACL
         now has `new`. May raise LinkLost or RegistryRefused.
         """
-        old = self._settings.credentials
-        old_id = None if old is None else make_digest_acl(*old).id
-        new_id = make_digest_acl(*new).id
+        old, new_ids = self._settings.credentials, _digest_ids(new)
+        successors = dict(zip(_digest_ids(old), new_ids, strict=True)) if old else {}
         try:
             before, _ = self._wait(self._client.get_acls_async(path), path)
-            after = [
-                ACL(acl.perms, new_id) if acl.id == old_id or (closes and _is_open(acl)) else acl
-                for acl in before
-            ]
+            after = []
+            for acl in before:
+                ids = new_ids if closes and _is_open(acl) else [successors.get(acl.id, acl.id)]
+                after += [ACL(acl.perms, one) for one in ids]
             if after != before:
                 self._wait(self._client.set_acls_async(path, after), path)
         except NoNodeError:
             return False
-        return any(acl.id == new_id for acl in after)
+        return any(acl.id in new_ids for acl in after)
 
     def transact(self, operations: Sequence[Op]) -> list[int]:
         """Apply the operations atomically, and return one number per operation.
@@ -512,7 +518,7 @@ def _client(settings: ZooKeeperSettings, handler: Handler) -> KazooClient:
     auth = None
     if settings.credentials is not None:
         user, password = settings.credentials
-        acl = [make_digest_acl(user, password, all=True)]
+        acl = [ACL(Permissions.ALL, one) for one in _digest_ids(settings.credentials)]
         auth = [("digest", f"{user}:{password}")]
     return KazooClient(
         settings.hosts,
@@ -523,6 +529,26 @@ def _client(settings: ZooKeeperSettings, handler: Handler) -> KazooClient:
         connection_retry=KazooRetry(max_tries=-1, delay=0.05, backoff=2, max_delay=1.0),
         logger=_kazoo_log,
     )
+
+
+def _digest_ids(credentials: tuple[str, str]) -> list[Id]:
+    """Return a password's id under each `digestAlg` of ZooKeeper, which no client can ask for.
+
+    The scheme `auth` would leave the hash to the server, but also grant the TLS certificate.
+    """
+    user, secret = credentials[0], ":".join(credentials).encode()
+    hashes = (hashlib.new(name, secret).digest() for name in ("sha1", "sha256", "sha3_256"))
+    return [Id("digest", f"{user}:{base64.b64encode(one).decode()}") for one in hashes]
+
+
+def check_new_password(credentials: tuple[str, str] | None) -> None:
+    """Raise RegistryRefused for a password that could lock everyone out of the znodes."""
+    if credentials is not None and not ":".join(credentials).isascii():
+        raise RegistryRefused(
+            "the password for ZooKeeper has characters outside ASCII, which each server reads in "
+            "the encoding of its own locale",
+            hint="use only ASCII characters in the user and the password",
+        )
 
 
 def _is_open(acl: ACL) -> bool:

@@ -2,7 +2,7 @@
 
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.zookeeper import znodes
-from ringlog.registry.zookeeper.connection import LinkLost, ZooKeeperLink
+from ringlog.registry.zookeeper.connection import LinkLost, ZooKeeperLink, check_new_password
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
 
 
@@ -15,6 +15,7 @@ def change_password(settings: ZooKeeperSettings, new: tuple[str, str]) -> int:
         RegistryRefused: There is no cluster, or a znode belongs to neither password.
         RegistryUnreachable: ZooKeeper did not respond. Some znodes may have been changed.
     """
+    check_new_password(new)
     link = ZooKeeperLink(settings, lambda _signal: None)
     try:
         link.start(wait_ms=settings.start_timeout_ms)

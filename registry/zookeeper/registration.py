@@ -5,7 +5,8 @@ This module does no I/O. `registry.zookeeper.membership` reads and writes the zn
 The broker must stop considering itself registered before ZooKeeper can expire its session. A local
 timer therefore runs for two thirds of the session timeout, from the time when the last answered
 request was *sent*. ZooKeeper deletes the znode no earlier than a full session timeout after it
-received that request.
+received that request, unless the server was a follower that had lost its leader. Such a server
+answers no heartbeat, so it can extend the timer by only one interval: a sixth of the timeout.
 
 An existing znode with this broker's id counts as a registration only if this process created it in
 the current session. Any other znode is left alone:

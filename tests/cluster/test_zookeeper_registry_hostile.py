@@ -24,7 +24,7 @@ from tests.fixtures.registries import (
     topic,
 )
 from tests.fixtures.waiting import until
-from tests.fixtures.zookeeper import ZooKeeperChroot
+from tests.fixtures.zookeeper import ZooKeeperChroot, ZooKeeperProcess, zookeeper_client
 
 GARBAGE = {
     "no json": b"\xff\xfe{",
@@ -175,7 +175,8 @@ def test_credentials_restrict_access_to_all_znodes(world: Registries) -> None:
     insider.start()
     try:
         for path in [*paths, "/ringlog/brokers/ids/1"]:
-            assert insider.get_acls(path)[0] == [mine]
+            acls = insider.get_acls(path)[0]
+            assert (acls[0], {one.id.scheme for one in acls}) == (mine, {"digest"})
     finally:
         insider.stop()
         insider.close()
@@ -221,3 +222,23 @@ def test_topic_too_large_for_a_znode_is_rejected(world: Registries) -> None:
             topic().__class__("big", b"\x01" * 16, topic().state, config, topic().partitions, 1)
         )
     one.create_topic(topic())
+
+
+def test_a_server_with_another_digest_algorithm_accepts_the_password(tmp_path):
+    with (
+        ZooKeeperProcess(
+            tmp_path, config={"DigestAuthenticationProvider.digestAlg": "SHA3-256"}
+        ) as server,
+        Registries(server.address) as world,
+    ):
+        with pytest.raises(RegistryRefused, match="outside ASCII"):
+            world.fetch(world.settings(credentials=("ringlog", "grün")))
+        settings = world.settings(credentials=("ringlog", "secret"))
+        world.fetch(settings)
+        one = world.open(1, settings=settings)
+        controller_of(one)
+        assert one.create_topic(topic()).name == "orders"
+        with zookeeper_client(server.address, auth_data=[("digest", "ringlog:secret")]) as client:
+            client.set_acls("/ringlog", [make_digest_acl("ringlog", "secret", all=True)])
+            with pytest.raises(NoAuthError):  # so this server does not use SHA-1
+                client.get("/ringlog")

@@ -5,6 +5,7 @@ import json
 import logging
 import os
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from ringlog.broker.config.sources import build_config
 from ringlog.broker.runtime.log_format import JsonFormatter
 from ringlog.broker.server import run
 from ringlog.storage.state.data_directory import IDENTITY_NAME
+from ringlog.tools.cli.data_place import beside_file, check_data_place
 from ringlog.tools.cli.output import say
 from ringlog.tools.cli.start_order import wait_for_addresses
 from ringlog.tools.launch.repeated_options import LastOne, LastServers
@@ -182,6 +184,7 @@ def command(
         _refuse_data_in(Path(default_data_dir, str(instance or "")), config)
         if instance == 1 and not Path(config.data_dir, IDENTITY_NAME).exists():
             _refuse_data_in(Path(shared.data_dir), config)  # the host had a single broker
+    check_data_place(config)
     _wait_for_addresses(config)
     return run(config)
 
@@ -220,6 +223,7 @@ def load_config(
     config = build_config(
         toml=_read_config_file(config_file) if config_file else "",
         toml_name=str(config_file),
+        resolve_path=partial(beside_file, config_file.parent if config_file else Path()),
         environment=os.environ,
         flags=flags,
         default_data_dir=default_data_dir,

@@ -139,3 +139,8 @@ def test_a_name_that_cannot_be_resolved():
     text = 'error sending request\n\nDebug source:\nConnectError(\n    "dns error",\n    Custom {'
     with pytest.raises(OSError, match="host name cannot be resolved"), as_os_error():
         raise GenericError(text)
+
+
+def test_an_operation_that_the_environment_turns_off_is_an_os_error():
+    with pytest.raises(OSError, match="not yet implemented"), as_os_error():
+        raise NotImplementedError("Operation not yet implemented")
