@@ -100,8 +100,6 @@ class Mirror:
             self._replication.pause()
             self._replication = Replication(target, source, self.problems)
             return True
-        if not self._insecure and self._joined_epoch != (here.site.epoch if here.site else 1):
-            check_keys(source, target)
         check_pair(here, there)
         ours, theirs = here.site, there.site
         is_same_epoch = ours is not None and theirs is not None and ours.epoch == theirs.epoch
@@ -130,6 +128,8 @@ class Mirror:
 
     def _join(self, here: Survey, there: Survey) -> None:
         source, target, options = self._replication.source, self._replication.target, self._options
+        if not self._insecure:
+            check_keys(source, target)
         if not self._joined_epoch:
             options = choose_access(source, target, here.site or there.site, options)
         join(source, target, here, there, complete_options(source, target, here, there, options))

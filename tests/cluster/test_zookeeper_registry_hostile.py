@@ -11,7 +11,7 @@ from kazoo.client import KazooClient
 from kazoo.exceptions import NoAuthError
 from kazoo.security import make_digest_acl
 
-from ringlog.registry.errors import RegistryRefused
+from ringlog.registry.errors import RegistryRefused, TopicTooLarge
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.local_cache import RegistryCache
 from ringlog.registry.zookeeper.znodes import MAX_NODE_BYTES
@@ -217,7 +217,7 @@ def test_topic_too_large_for_a_znode_is_rejected(world: Registries) -> None:
     one = world.open(1)
     controller_of(one)
     config = {f"k{number}": "x" * 1000 for number in range(1000)}
-    with pytest.raises(RegistryRefused, match=r"would have \d+ bytes; the limit is"):
+    with pytest.raises(TopicTooLarge, match=r"would have \d+ bytes; the limit is"):
         one.create_topic(
             topic().__class__("big", b"\x01" * 16, topic().state, config, topic().partitions, 1)
         )

@@ -2,6 +2,7 @@
 
 import subprocess
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 from kazoo.exceptions import NoAuthError
@@ -31,20 +32,28 @@ def orders(address, key):
         return sorted((one.partition, one.offset, one.value) for one in consumer.replay("orders"))
 
 
+def protect_zookeeper(toml, hosts, broker_key):
+    toml.write_text(f"broker_id = 1\nzookeeper = '{hosts}'\nbroker_key = '{broker_key}'\n")
+    password = broker_key.with_name("zookeeper.auth")
+    assert ringlog("cluster", "zookeeper-password", password, "--config", toml) == 0
+
+
+def mirror_process(stack, source, target, code, *options):
+    words = ["mirror", "run", "--source", source, "--target", target, *options]
+    process = stack.enter_context(subprocess.Popen([*python(code, RUN_CLI), *words]))
+    stack.callback(process.kill)
+    return process
+
+
 def test_no_call_fails_and_no_record_is_lost(release, zookeeper, tmp_path, monkeypatch):
     broker_key, admin_key = create_keys(tmp_path / "keys")
-    store = tmp_path / "store"
-    store.mkdir()
+    (store := tmp_path / "store").mkdir()
     monkeypatch.setenv("RINGLOG_CREDENTIALS", str(admin_key))
     keyed = {"RINGLOG_BROKER_KEY": str(broker_key)}
     settings = keyed | {"RINGLOG_OBJECT_STORE": store.as_uri()}
     code, standby_code = Installations(tmp_path, release), tmp_path / "standby-code"
     standby_code.symlink_to(release)
-    standby = BrokerProcess(
-        tmp_path / "standby",
-        program=python(standby_code, RUN_CLI),
-        settings=keyed,
-    )
+    standby = BrokerProcess(tmp_path / "s", program=python(standby_code, RUN_CLI), settings=keyed)
     with ExitStack() as stack:
         cluster = stack.enter_context(
             LocalCluster(tmp_path / "c", zookeeper.hosts, programs=code.programs, settings=settings)
@@ -54,15 +63,7 @@ def test_no_call_fails_and_no_record_is_lost(release, zookeeper, tmp_path, monke
         primary = cluster.bootstrap_servers
         admin, there = (stack.enter_context(Admin(one)) for one in (primary, standby.address))
 
-        def start_mirror(source, *options):
-            sites = ["--source", primary, "--target", standby.address]
-            process = subprocess.Popen(
-                [*python(source, RUN_CLI), "mirror", "run", *sites, *options]
-            )
-            stack.enter_context(process)
-            stack.callback(process.kill)
-            return process
-
+        start_mirror = partial(mirror_process, stack, primary, standby.address)
         admin.create_topic("orders", partitions=3, replication_factor=3)
         key = add_user(admin, admin_key, "billing", "read,write", topic="orders", group="g")
         mirror = start_mirror(release)
@@ -70,12 +71,7 @@ def test_no_call_fails_and_no_record_is_lost(release, zookeeper, tmp_path, monke
             until(lambda: "orders" in there.list_topics())
             assert ringlog("backup", "now", "-b", primary) == 0
 
-            toml = tmp_path / "broker.toml"
-            toml.write_text(
-                f"broker_id = 1\nzookeeper = '{zookeeper.hosts}'\nbroker_key = '{broker_key}'\n"
-            )
-            password = broker_key.with_name("zookeeper.auth")
-            assert ringlog("cluster", "zookeeper-password", password, "--config", toml) == 0
+            protect_zookeeper(tmp_path / "broker.toml", zookeeper.hosts, broker_key)
             for broker_id in code:
                 waiting = ("--broker", broker_id, "--timeout", "60s", "-b", primary)
                 assert ringlog("cluster", "can-stop", *waiting) == 0

@@ -159,15 +159,15 @@ def test_a_restore_is_refused_if_a_user_of_the_target_would_gain(source, target,
 def test_no_copy_goes_to_a_target_without_keys_unless_that_is_asked_for(source, site):
     site.url = source.config.object_store
     site.now(source, "--credentials", source.admin_key)
-    here = SiteClient(
-        ClientConfig((source.address,), credentials=Credentials.load(source.admin_key))
-    )
-    with site.target() as target, Admin(target.address) as admin, here:
+    with site.target() as target, Admin(target.address) as admin:
         assert "requires no keys" in site.restore(target, code=3)
         assert "requires no keys" in import_topics(site, source, target, "kept", code=3)
-        there = SiteClient(ClientConfig((target.address,)))
-        with there, pytest.raises(MirrorRefused, match="anyone could read"):
-            Mirror(here, there, Options()).run()
+        with SecuredBroker(site.folder / "unpaired") as primary:
+            key = Credentials.load(primary.admin_key)
+            here = SiteClient(ClientConfig((primary.address,), credentials=key))
+            there = SiteClient(ClientConfig((target.address,)))
+            with here, there, pytest.raises(MirrorRefused, match="anyone could read"):
+                Mirror(here, there, Options()).run()
         assert (admin.list_topics(), admin.list_users()) == ([], [])
         import_topics(site, source, target, "kept", "--insecure")
         site.restore(target, "--topics", "renewed", "--insecure")

@@ -107,11 +107,10 @@ def command(  # noqa: PLR0913  one for each option
 ) -> int:
     """Restore topics with their offsets, settings, groups and dead letters from a backup.
 
-    Without --topics, users and ACLs are restored too, except those that were removed later. The
-    target may have any number of brokers. A topic that holds other records is never changed. Run
-    the same command again to continue after an interruption. Tiered topics are copied last, and
-    the others open without waiting for them. Groups wait for each topic until their progress is
-    back.
+    Without --topics, users and ACLs are restored too, unless they were removed later. The target
+    may have any number of brokers. A topic that holds other records is never changed. After an
+    interruption, run the same command again. Tiered topics are copied last, and the others open
+    without waiting for them. Groups wait for each topic until their progress is back.
 
     Exit codes: 0 everything is back; 1 a part is missing or out of date; 3 refused; 6 an object is
     missing or corrupt.
