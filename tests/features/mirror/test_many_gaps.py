@@ -82,7 +82,7 @@ def rows_for(standby, finished):
     ranges.drop_below(committed)
     flat = ranges.flat()
     row = standby.row(committed, flat[:4], later_settled=flat[4:])
-    return rows_to_import(row, all_ranges=True)
+    return rows_to_import(row)
 
 
 def test_rows_in_any_order_give_the_progress_and_take_none_back(pair, monkeypatch):

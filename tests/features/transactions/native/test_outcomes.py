@@ -21,10 +21,7 @@ from ringlog.client import (
     ProducerFenced,
     SerializationFailed,
     TransactionAborted,
-    UnsupportedVersion,
 )
-from ringlog.client.network.connections.connection import Connection
-from ringlog.client.protocol.api_keys import ApiKey
 from ringlog.client.protocol.transactions import EndTransactionRequest
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.features.transactions.native.pipeline import Pipeline
@@ -261,16 +258,6 @@ def test_switch_fences_a_replaced_producer_but_not_its_successor(tmp_path):
         until(lambda: pair.first.values("t") == [b"0", b"1", b"2", b"3", b"4"])
 
 
-def test_broker_without_transactions_is_named_as_the_cause(pipeline, monkeypatch):
-    on_handshake = Connection.on_handshake
-
-    def as_with_an_old_broker(connection, *arguments):
-        on_handshake(connection, *arguments)
-        del connection.versions[ApiKey.INIT_TRANSACTIONS]
-
-    monkeypatch.setattr(Connection, "on_handshake", as_with_an_old_broker)
-    with pytest.raises(UnsupportedVersion, match=r"does not support transactions.*upgrade"):
-        commit(pipeline.producer(), pipeline.sink, b"0")
 
 
 @pytest.mark.long

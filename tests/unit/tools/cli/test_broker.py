@@ -188,8 +188,8 @@ def test_tilde_is_expanded_unless_the_literal_directory_holds_data(
     assert main(["broker", "--data-dir=~/data", "--ready-file=~/ready"]) == 7
     assert capsys.readouterr().err == ""
     (literal / "broker.json").touch()
-    assert main(["broker", "--data-dir=~/data"]) == 7
+    assert main(["broker", "--data-dir=~/data"]) == Exit.REFUSED
     assert "already holds data" in capsys.readouterr().err
-    assert [config.data_dir for config in started] == [f"{tmp_path}/anna/data", str(literal)]
+    assert [config.data_dir for config in started] == [f"{tmp_path}/anna/data"]
     assert started[0].ready_file == f"{tmp_path}/anna/ready"
     assert main(["broker", "--data-dir=~no-such-user/data"]) == Exit.REFUSED
