@@ -258,8 +258,6 @@ def test_switch_fences_a_replaced_producer_but_not_its_successor(tmp_path):
         until(lambda: pair.first.values("t") == [b"0", b"1", b"2", b"3", b"4"])
 
 
-
-
 @pytest.mark.long
 def test_producer_continues_after_the_brokers_forgot_its_id(tmp_path):
     listen = f"{HOST}:{free_port()}"
