@@ -133,7 +133,7 @@ jobs:
           path: wheelhouse
       - run: rm -r ringlog # or Python would import the sources
       - run: pip install --no-deps wheelhouse/*-cp312-musllinux*.whl
-      - run: pip install click cramjam crc32c kazoo msgspec prometheus-client pyzmq rich 'backports.zstd; python_version < "3.14"'
+      - run: pip install click cramjam crc32c kazoo msgspec prometheus-client pyzmq rich webencodings 'backports.zstd; python_version < "3.14"'
       - run: python -c 'import ringlog.broker.server; assert ringlog.speedups.COMPILED' && ringlog --version
       - run: grep -E '^ +(gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
       - run: apk add gcc musl-dev && pip install lz4 -r tests.txt

@@ -21,6 +21,20 @@ from ringlog.storage.shell import shell_command
 _SETTINGS = {"cleanup.policy": "compact", "segment.bytes": 1 << 20}
 
 
+class JobFormat(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What decides the shape of the values of `produce --job`."""
+
+    version: Literal[1] = 1
+    form: str
+    """A value of `--format`."""
+    is_by_name: bool = False
+    """Whether each file's name chooses. `form` is then for the names that do not tell."""
+    avro_union_names: bool = True
+    folder_fields: bool | None = None
+    is_earlier: bool = False
+    """Whether a release before 0.12.0 began the job, so that its defaults still apply."""
+
+
 class FileState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What `produce --job` knows of a file. A position stored at level 6 has none."""
 
@@ -34,6 +48,8 @@ class FileState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A CRC-32 of its first row."""
     options: int | None = None
     """A CRC-32 of the options with which it was last read."""
+    format: JobFormat | None = None
+    """The job's format when the file was last read. Releases before 0.12.0 store none."""
     types: dict[str, str] = {}
     """The types of the fields that its folders' names gave."""
     header: tuple[str, tuple[str, ...]] | None = None

@@ -10,9 +10,15 @@ from typing import Any
 import pyarrow as pa
 from pyarrow import types
 
-from ringlog.client.tables.column_types import check_kinds, column_type, is_json_text, is_wrapper
+from ringlog.client.tables.column_types import (
+    check_kinds,
+    column_type,
+    has_bare_text,
+    is_json_text,
+    is_wrapper,
+)
 from ringlog.client.tables.rows import Row
-from ringlog.client.tables.text import to_json
+from ringlog.client.tables.text import is_bare_text, to_json
 
 
 def to_columns(rows: list[Row], fields: list[pa.Field], *, selects: bool) -> list[pa.Array]:
@@ -39,6 +45,9 @@ def to_columns(rows: list[Row], fields: list[pa.Field], *, selects: bool) -> lis
 
 def _to_array(values: list[Any], field: pa.Field, *, selects: bool) -> pa.Array:
     kind = field.type
+    if has_bare_text(field):
+        texts = [one if one is None or is_bare_text(one) else to_json(one) for one in values]
+        return pa.array(texts, kind)
     if is_json_text(field):
         return pa.array([None if one is None else to_json(one) for one in values], kind)
     if types.is_dictionary(kind):

@@ -29,6 +29,8 @@ except ModuleNotFoundError as error:
 
 JSON_TEXT = {b"ringlog.encoding": b"json"}
 """The metadata of a field whose strings are JSON."""
+TEXT_OR_JSON = {b"ringlog.encoding": b"text-or-json"}
+"""Like `JSON_TEXT`, but a string that is not valid JSON stands for itself."""
 NOT_FINITE = frozenset({"NaN", "Infinity", "-Infinity"})
 """The strings that stand for floats, if a field also has numbers. JSON has no numbers for them."""
 TEXT = (pa.string(), pa.large_string(), pa.string_view())
@@ -71,8 +73,13 @@ def column_type(kind: pa.DataType) -> ColumnType:
 
 
 def is_json_text(field: pa.Field) -> bool:
-    """Return True for a field that is marked with `JSON_TEXT`."""
-    return JSON_TEXT.items() <= (field.metadata or {}).items()
+    """Return True for a field that is marked with `JSON_TEXT` or `TEXT_OR_JSON`."""
+    return JSON_TEXT.items() <= (field.metadata or {}).items() or has_bare_text(field)
+
+
+def has_bare_text(field: pa.Field) -> bool:
+    """Return True for a field that is marked with `TEXT_OR_JSON`."""
+    return TEXT_OR_JSON.items() <= (field.metadata or {}).items()
 
 
 def is_wrapper(kind: pa.DataType) -> bool:

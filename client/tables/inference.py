@@ -177,6 +177,11 @@ class Shape:
             name for name, one in self._fields.items() if one.is_large_and_optional(self._count)
         ]
 
+    def mixes_text(self, name: str) -> bool:
+        """Return True if a field has text beside numbers or booleans, and nothing nested."""
+        kinds = self._fields[name]._kinds
+        return str in kinds and len(kinds) > 1 and kinds.isdisjoint(_CONTAINERS)
+
     def is_large_and_optional(self, rows: int) -> bool:
         """Return True for integers beyond a float's, which are in fewer than this many rows."""
         return self._count < rows and max(-self._scalars.lowest, self._scalars.highest) > 2**53

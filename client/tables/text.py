@@ -7,13 +7,14 @@ import re
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from types import NoneType
 from typing import Any
 
 import msgspec
 
 from ringlog.client.record import Record
-from ringlog.client.tables.rows import Row
+from ringlog.client.tables.rows import Row, parse_json
 
 METADATA_COLUMNS = ("partition", "offset", "timestamp", "key", "key_base64", "headers")
 RECORD_COLUMNS = (*METADATA_COLUMNS, "value", "value_base64")
@@ -36,6 +37,17 @@ def to_json(value: object) -> bytes:
         return _encode_by_parts(value)
     # msgspec writes those numbers as null.
     return _encode_by_parts(value) if b"null" in data and not _is_finite(value) else data
+
+
+def is_bare_text(value: object) -> bool:
+    """Return True for a string that needs no quotes among JSON, since it is not JSON itself."""
+    if not isinstance(value, str):
+        return False
+    try:
+        parse_json(value.encode())
+    except (ValueError, ArithmeticError, RecursionError):
+        return True
+    return False
 
 
 def _json_texts(values: Sequence[object]) -> list[str]:
@@ -99,29 +111,41 @@ def leading_metadata(names: list[str]) -> list[str]:
 
 
 def without_guard(text: str) -> str:
-    """Remove the `'` that `CsvLines` puts before a formula."""
-    return text[1:] if text.startswith("'") and _is_formula(text[1:]) else text
+    """Remove the `'` that `CsvLines` puts before a formula, and once put before a lone `-`."""
+    return text[1:] if text.startswith("'") and (text == "'-" or _is_formula(text[1:])) else text
 
 
 def _is_formula(text: str) -> bool:
-    return bool(_FORMULA.match(text)) and not _NEGATIVE_NUMBER.fullmatch(text)
+    return bool(_FORMULA.match(text)) and text != "-" and not _NEGATIVE_NUMBER.fullmatch(text)
 
 
 def metadata_row(record: Record) -> Row:
     """Return all of a record but its topic and value."""
-    time = None if record.timestamp < 0 else _EPOCH + timedelta(milliseconds=record.timestamp)
     return {
         "partition": record.partition,
         "offset": record.offset,
-        "timestamp": time and time.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        "timestamp": None if record.timestamp < 0 else _time_text(record.timestamp),
         **bytes_field("key", record.key),
         "headers": [{"name": name, **bytes_field("value", data)} for name, data in record.headers],
     }
 
 
+@lru_cache(maxsize=16)  # neighbours often have the same time
+def _time_text(time_ms: int) -> str:
+    time = _EPOCH + timedelta(milliseconds=time_ms)
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def record_lines(records: Iterable[Record]) -> bytes:
+    """Return each `record_row` as a line of JSON."""
+    return _encode_lines(map(record_row, records))
+
+
 def record_row(record: Record) -> Row:
     """Return a record with its value unparsed."""
-    return metadata_row(record) | bytes_field("value", record.value)
+    row = metadata_row(record)
+    row |= bytes_field("value", record.value)
+    return row
 
 
 def bytes_field(name: str, data: bytes | None) -> dict[str, str | None]:

@@ -6,7 +6,7 @@ a folder of text files needs no extra.
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
@@ -19,6 +19,7 @@ from ringlog.client.tables.cell_types import typed
 from ringlog.services.files.formats.archives import is_avro_file
 
 ROTATION_SUFFIX = re.compile(r"[._-][0-9][0-9._:T-]*$")
+NO_FIELDS_HINT = "add --no-folder-fields to send the rows without the fields of their folders"
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _TABLE_SUFFIXES = {".parquet", ".parq", ".pq", ".csv", ".tsv", ".json", ".jsonl", ".ndjson"}
 _TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
@@ -66,45 +67,44 @@ def field_folders(folder: Path) -> list[str]:
     return list(takewhile(lambda part: "=" in part, reversed(parts)))[::-1]
 
 
-def named_file(path: str) -> InputFile:
-    """Return a file that was named by itself, and so gets no fields."""
-    return InputFile(path, "/".join([*field_folders(Path(path).parent), Path(path).name]), {})
-
-
-def files_in(
-    folder: Path,
-    types: Mapping[str, str],
-    warn: Callable[[str], object],
-    earlier: Mapping[str, str],
-    *,
-    reads_avro: bool,
-) -> list[InputFile]:
-    """Return a folder's data files in order. Raises InvalidArgument or OSError.
-
-    A field has the type that the user gave in `types`, or else that of a job's `earlier` runs.
-    """
+def files_of(argument: str, *, reads_avro: bool) -> list[InputFile]:
+    """Return a named file, or a folder's data files in order. Raises InvalidArgument or OSError."""
+    folder = Path(argument)
+    if argument in {"-", ""} or not folder.is_dir():
+        return [InputFile(argument, "/".join([*field_folders(folder.parent), folder.name]), {})]
     paths = list(_walk(folder, ()))
     # The suffix alone does not make a table: a file of lines with that name is sent as lines.
     has_avro = reads_avro and any(
         is_avro_file(path) for path in paths if data_suffix(path.name) == ".avro"
     )
     _check_kinds(paths, _TABLE_SUFFIXES | {".avro"} if has_avro else _TABLE_SUFFIXES)
-    texts = [texts_of(path.relative_to(folder)) for path in paths]
-    fields = {
-        name: _typed_values(
-            name, {one.get(name) for one in texts}, types.get(name), earlier.get(name), warn
-        )
-        for name in dict.fromkeys(name for one in texts for name in one)
-    }
     above = field_folders(folder)
     return [
         InputFile(
             path=str(path) if str(path) != "-" else "./-",
             name="/".join([*above, *path.relative_to(folder).parts]),
-            fields={name: values[own.get(name)] for name, values in fields.items()},
+            fields={},
         )
-        for path, own in zip(paths, texts, strict=True)
+        for path in paths
     ]
+
+
+def path_fields(
+    paths: Sequence[Path], types: Mapping[str, str], earlier: Mapping[str, str], *, pads: bool
+) -> list[dict[str, PathField]]:
+    """Return the fields in each path. Raises InvalidArgument.
+
+    A field has the type that the user gave in `types`, or else that of a job's `earlier` runs.
+    With `pads`, a number may have leading zeros, which it loses.
+    """
+    texts = list(map(texts_of, paths))
+    values = {
+        name: _typed_values(
+            name, {one.get(name) for one in texts}, types.get(name), earlier.get(name), pads=pads
+        )
+        for name in dict.fromkeys(name for one in texts for name in one)
+    }
+    return [{name: values[name][own.get(name)] for name in values} for own in texts]
 
 
 def _walk(folder: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
@@ -161,24 +161,16 @@ def texts_of(path: Path) -> dict[str, str | None]:
 
 
 def _typed_values(
-    name: str,
-    texts: set[str | None],
-    given: str | None,
-    earlier: str | None,
-    warn: Callable[[str], object],
+    name: str, texts: set[str | None], given: str | None, earlier: str | None, *, pads: bool
 ) -> dict[str | None, PathField]:
     present = sorted(text for text in texts if text is not None)
-    kind = given or earlier or inferred_type(present)
-    padded = [text for text in present if _is_int32(text) and text != str(int(text))]
-    if padded and kind == "int" and given is None:
-        warn(
-            f"the folder {name}={padded[0]} gives the number {int(padded[0])}; to keep the "
-            f"zeros, add --column-type {name}=string"
-        )
+    kind = given or earlier or inferred_type(present, pads=pads)
     values: dict[str | None, PathField] = {None: PathField(b"null", "", kind)}
     for text in present:
         try:
             value = typed(text, kind)
+            if kind == "int" and not (given or pads) and str(value) != text:
+                raise ValueError(text)
         except ValueError as error:
             if given is None:
                 values[text] = PathField(msgspec.json.encode(text), text, kind, fits=False)
@@ -191,9 +183,10 @@ def _typed_values(
     return values
 
 
-def inferred_type(texts: Iterable[str]) -> str:
+def inferred_type(texts: Iterable[str], *, pads: bool) -> str:
     """Return the type of a field that has these values."""
-    return "int" if all(map(_is_int32, texts)) else "string"
+    fits = (_is_int32(text) and (pads or str(int(text)) == text) for text in texts)
+    return "int" if all(fits) else "string"
 
 
 def _is_int32(text: str) -> bool:

@@ -6,16 +6,15 @@ import stat
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cache, partial
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
 from ringlog.client.errors import InvalidArgument, RinglogError, reworded
 from ringlog.services.files.blocks import Rows
-from ringlog.services.files.folders import InputFile, field_folders, files_in, named_file
+from ringlog.services.files.folders import InputFile, files_of, path_fields
 from ringlog.services.files.formats.archives import DamagedArchive
 from ringlog.services.files.formats.input_formats import InputFormat
-from ringlog.services.files.formats.lines import listed
 
 STDIN = "-"
 
@@ -24,53 +23,46 @@ class InputFiles:
     """Files, folders or standard input. Each file has its own format, and `--skip` spans all."""
 
     def __init__(self, arguments: Sequence[str], options: InputFormat) -> None:
-        """Raises an error for a missing input, and for options that cannot apply to it."""
+        """Raises an error for a missing input."""
         self.arguments = arguments or [STDIN]
-        self._options = options
+        self.options = options
         self._current = ""
         self._warned: set[str] = set()
-        self._warn_of_folder = cache(options.warn)  # a job lists its folders again
         self.folders = [one for one in arguments if one not in {STDIN, ""} and Path(one).is_dir()]
         self.files = self.find_files({})
         self.paths = [file.path for file in self.files]
         self.sizes = [_size_of(path) for path in self.paths]
         self._names_files = len(self.paths) > 1 or bool(self.folders)
-        self._warn_of_unused_fields()
-        fields = {name for file in self.files for name in file.fields}
-        unused = sorted(options.column_types.keys() - fields)
-        if unused and self.files and options.form != "csv":
-            raise InvalidArgument(
-                f"--column-type names {listed(unused)}, but applies only to CSV and to folders "
-                "such as year=2024",
-                hint="add --format csv, or correct the name",
-            )
 
     def find_files(self, earlier_types: Mapping[str, str]) -> list[InputFile]:
-        """Return the files that the arguments stand for now."""
-        types = self._options.column_types
-        reads_avro = not self._options.keeps_bytes
-        files = []
-        for one in self.arguments:
-            if one in self.folders:
-                files += files_in(
-                    Path(one), types, self._warn_of_folder, earlier_types, reads_avro=reads_avro
-                )
-            else:
-                files.append(named_file(one))
-        return files
+        """Return the files that the arguments stand for now, with the fields in their paths."""
+        options = self.options
+        groups = [files_of(one, reads_avro=not options.keeps_bytes) for one in self.arguments]
+        if options.folder_fields is False:
+            return [file for group in groups for file in group]
+        if options.folder_fields or not options.is_earlier_job:
+            files = [file for group in groups for file in group]
+            return self._with_fields(files, "", earlier_types)
+        # Such a job has fields only from below each folder that it names.
+        return [
+            file
+            for argument, group in zip(self.arguments, groups, strict=True)
+            for file in self._with_fields(group, argument, earlier_types)
+        ]
 
-    def _warn_of_unused_fields(self) -> None:
-        names = dict.fromkeys(
-            part.partition("=")[0]
-            for one in self.arguments
-            if one != STDIN
-            for part in field_folders(Path(one) if one in self.folders else Path(one).parent)
-        )
-        if names:
-            self._options.warn(
-                f"the values of {listed(names)} in the path are not added to the records; to add "
-                "them, name the folder above those parts"
-            )
+    def _with_fields(
+        self, files: list[InputFile], above: str, earlier_types: Mapping[str, str]
+    ) -> list[InputFile]:
+        paths = [Path(os.path.normpath(file.path)) for file in files]
+        if above:
+            paths = [path.relative_to(os.path.normpath(above)) for path in paths]
+        types = self.options.column_types
+        found = path_fields(paths, types, earlier_types, pads=self.options.is_earlier_job)
+        return [file._replace(fields=own) for file, own in zip(files, found, strict=True)]
+
+    def kinds(self) -> list[str]:
+        """Return the format of each file, as far as its name and the options tell."""
+        return [self.reader(file).kind for file in self.files]
 
     def check_for_job(self) -> None:
         """Raise InvalidArgument unless a later run can recognize each input."""
@@ -91,7 +83,7 @@ class InputFiles:
         """Return a copy of the options for reading one file."""
         warn = ignore if is_silent else partial(self._warn, file.path)
         return dataclasses.replace(
-            self._options,
+            self.options,
             skip=skip,
             warn=warn,
             path=file.path,
@@ -115,20 +107,20 @@ class InputFiles:
                 if allows_damage and isinstance(error, DamagedArchive):
                     continue
                 raise reworded(error, about=file.path) from None
-            if reader.csv_columns and not reader.csv_as_json:
+            if reader.csv_columns and reader.kind == "csv-text":
                 layouts.setdefault(reader.csv_columns, file.path)
         if len(layouts) > 1:
             first, second, *_ = layouts.values()
             raise InvalidArgument(
                 f"{first} and {second} have different header rows, which are not sent",
-                hint="add --csv-as-json, or send each file by itself",
+                hint="use --format csv, or send each file by itself",
             )
         if len(set(self.paths)) < len(self.paths):
-            self._options.warn("a file is named more than once, and is sent each time")
+            self.options.warn("a file is named more than once, and is sent each time")
 
     def read(self, on_read: Callable[[int], object]) -> Iterator[tuple[str, Rows]]:
         """Yield each input's path and rows. Exhaust the rows before you take the next input."""
-        skip = self._options.skip
+        skip = self.options.skip
         for file in self.files:
             self._current = file.path if self._names_files else ""
             reader = self.reader(file, skip)
@@ -137,17 +129,17 @@ class InputFiles:
             skip -= reader.skipped
         self._current = ""
         if skip:
-            count = self._options.skip - skip
+            count = self.options.skip - skip
             found = "1 record" if count == 1 else f"{count} records"
             raise InvalidArgument(
-                f"--skip is {self._options.skip}, but the input has only {found}",
+                f"--skip is {self.options.skip}, but the input has only {found}",
                 hint="give the same input and options as in the run that you are resuming",
             )
 
     def _warn(self, path: str, text: str) -> None:
         if not (self.folders and text in self._warned):  # a folder can have thousands of files
             self._warned.add(text)
-            self._options.warn(f"{path}: {text}" if self._names_files else text)
+            self.options.warn(f"{path}: {text}" if self._names_files else text)
 
     def located(self, error: RinglogError) -> RinglogError:
         """Add the name of the input that is being read to an error, if there are several."""

@@ -93,7 +93,7 @@ def test_interrupted_benchmark_leaves_no_processes_or_data(
 def test_consumer_leaves_its_group_on_sigterm(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker, Admin(broker.address) as admin:
         admin.create_topic("orders")
-        program = started("consume", "orders", "--group", "billing", "-b", broker.address)
+        program = started("consume", "orders", "--group", "billing", "--ack", "-b", broker.address)
         until(lambda: admin.list_groups() and admin.describe_group("billing").members)
         program.send_signal(signal.SIGTERM)
         program.communicate(timeout=WAIT_TIMEOUT_S)

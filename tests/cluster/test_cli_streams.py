@@ -221,8 +221,8 @@ def test_consume_with_group_resumes_where_it_stopped(broker: CliBroker) -> None:
         for number in range(5):
             producer.send("lines", b"%d" % number)
         producer.flush(WAIT_TIMEOUT_S)
-        first = broker.output_of("consume", "lines", "--group", "g", "--max-records", "2")
-        rest = broker.output_of("consume", "lines", "--group", "g", "--until-end")
+        first = broker.output_of("consume", "lines", "--group", "g", "--ack", "--max-records", "2")
+        rest = broker.output_of("consume", "lines", "--group", "g", "--ack", "--until-end")
         assert (first, rest) == (b"0\n1\n", b"2\n3\n4\n")
         (row,) = admin.describe_group("g").partitions
         assert (row.committed, row.lag) == (5, 0)
@@ -230,7 +230,7 @@ def test_consume_with_group_resumes_where_it_stopped(broker: CliBroker) -> None:
 
 def test_pipe_closed_mid_record_does_not_count_as_an_attempt(broker: CliBroker) -> None:
     broker.output_of("produce", "lines", stdin=b"x" * 500_000)  # more than the pipe buffer holds
-    with running("consume", "lines", "--group", "g", "-b", broker.address) as consuming:
+    with running("consume", "lines", "--group", "g", "--ack", "-b", broker.address) as consuming:
         assert consuming.stdout is not None
         assert consuming.stdout.read(1) == b"x"
         consuming.stdout.close()
@@ -244,7 +244,7 @@ def test_dead_letter_topic_can_be_consumed_with_a_group(broker: CliBroker) -> No
     with Consumer("lines", group_id="g", bootstrap_servers=broker.address) as consumer:
         consumer.reject(consumer.poll(WAIT_TIMEOUT_S)[0])
         until(lambda: consumer.committed("lines", 0) == 1, "the record is dead-lettered")
-    args = ("consume", "lines.g.dlq", "--until-end", "--group")
+    args = ("consume", "lines.g.dlq", "--until-end", "--ack", "--group")
     assert broker.output_of(*args, "new") == b"bad\n"
     hint = broker.run(*args, "g").stderr.decode().partition("or run: ringlog ")[2]
     broker.output_of(*hint.split())

@@ -28,7 +28,9 @@ def test_files_round_trip_before_and_after_kill_9(
     files = {f"file-{number}": path for number, path in enumerate(real_files())}
     for topic, path in files.items():
         broker_process.output_of("topic", "create", topic)
-        broker_process.output_of("produce", topic, "--file", path, "--compression", compression)
+        broker_process.output_of(
+            "produce", topic, path, "--format=bytes", "--compression", compression
+        )
         assert broker_process.everything_in(topic) == expected_output(path.read_bytes())
     broker_process.kill()
     broker_process.start()
@@ -68,7 +70,9 @@ def test_binary_file_round_trips(
     path = tmp_path / "binary"
     path.write_bytes(content)
     broker_process.output_of("topic", "create", "binary")
-    broker_process.output_of("produce", "binary", "--file", path, "--compression", compression)
+    broker_process.output_of(
+        "produce", "binary", path, "--format=bytes", "--compression", compression
+    )
     assert broker_process.everything_in("binary") == content + b"\n"
     broker_process.kill()
     broker_process.start()
@@ -94,7 +98,9 @@ def test_keyed_lines_keep_per_key_order_across_16_partitions(
     lines = keyed_lines()
     content = b"".join(line + b"\n" for line in lines)
     broker_process.output_of("topic", "create", "keyed", "--partitions", "16")
-    broker_process.output_of("produce", "keyed", "--key-separator", ":", stdin=content)
+    broker_process.output_of(
+        "produce", "keyed", "--format=bytes", "--key-separator=:", stdin=content
+    )
     for _ in range(2):
         found = broker_process.everything_in("keyed", "--print-key", "--key-separator", ":")
         came = found.removesuffix(b"\n").split(b"\n")

@@ -32,8 +32,9 @@ ROWS = [{"n": n} for n in range(1000, 1300)]
 KCAT_LINE = b'{"ts":1700000000000,"headers":["h","1"],"key":"k","payload":"%d"}\n'
 
 
-def import_avro(folder, address):
-    return main(["produce", "avro", str(folder / "rows.avro"), "--job", "hourly", "-b", address])
+def import_avro(folder, address, *options):
+    words = ["produce", "avro", str(folder / "rows.avro"), "--job", "hourly", *options]
+    return main([*words, "-b", address])
 
 
 def import_dump(folder, address):
@@ -72,7 +73,7 @@ def check(folder, **settings):
     with (new / "dump.json").open("ab") as file:
         file.write(KCAT_LINE % 2)
     with InProcessBroker(new, **settings) as broker:
-        assert import_avro(new, broker.address) == 0
+        assert import_avro(new, broker.address, "--files-are=logs") == 0
         assert values(broker.address, "avro") == [msgspec.json.encode(row) for row in ROWS]
         assert import_dump(new, broker.address) == 0
         assert values(broker.address, "kcat") == [b"1", b"2"]

@@ -28,9 +28,9 @@ NUMBERS = [b"%d" % number for number in range(3000)]
 GAP = 1000
 
 
-def import_files(folder, address):
+def import_files(folder, address, *added):
     for topic, *options in (["lines"], ["rows", "--format", "csv", "--csv-as-json"]):
-        words = ["produce", topic, str(folder / topic), "--job", "nightly", *options]
+        words = ["produce", topic, str(folder / topic), "--job", "nightly", *added, *options]
         assert main([*words, "-b", address]) == 0
 
 
@@ -57,7 +57,7 @@ def write_jobs(folder):
 def check_jobs(folder, address):
     (folder / "lines/app.log").write_text("a\nb\nunfinished\n")
     (folder / "rows/day=1/a.csv").write_text("id\n1\n2\n")
-    import_files(folder, address)
+    import_files(folder, address, "--files-are=logs", "--format=bytes")
     assert values(address, "lines") == [b"a", b"b", b"unfinished"]
     assert values(address, "rows") == [b'{"id":"%d","day":1}' % number for number in (1, 2)]
     with ImportJob("parts", "backfill", address) as job:

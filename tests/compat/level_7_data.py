@@ -23,8 +23,9 @@ TOPICS = []
 """What this adds to the directory of `sample_data`: nothing, because it has its own."""
 
 
-def import_logs(folder, address):
-    assert main(["produce", "lines", str(folder / "logs"), "--job", "nightly", "-b", address]) == 0
+def import_logs(folder, address, *options):
+    words = ["produce", "lines", str(folder / "logs"), "--job", "nightly", *options]
+    assert main([*words, "-b", address]) == 0
 
 
 def write_job(folder):
@@ -65,7 +66,7 @@ def check(folder, **settings):
     """Assert that the job continues, and that the copied dead letters still name their original."""
     with InProcessBroker(folder / "jobs", **settings) as broker:
         (folder / "jobs/logs/app.log").write_text("c\nunfinished\n")
-        import_logs(folder / "jobs", broker.address)
+        import_logs(folder / "jobs", broker.address, "--files-are=logs")
         assert values(broker.address, "lines") == [b"a", b"b", b"c", b"unfinished"]
     with InProcessBroker(folder / "copy", **settings) as broker, Admin(broker.address) as admin:
         copy = admin.describe_topic("orders.billing.dlq-2")

@@ -91,7 +91,7 @@ def test_zip_installed_without_a_compiler_runs_the_main_job(source, tmp_path):
     try:
         for words in (
             ("topic", "create", "lines"),
-            ("produce", "lines", "--file", source / "README.md"),
+            ("produce", "lines", source / "README.md", "--format=bytes"),
             ("consume", "lines", "--from-beginning", "--until-end"),
         ):
             output = run(*ringlog, *words, "-b", broker.address, cwd=tmp_path)

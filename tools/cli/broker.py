@@ -1,7 +1,6 @@
 """`ringlog broker`: run a broker in this process. The settings are in `broker.config.broker`."""
 
 import dataclasses
-import json
 import logging
 import os
 import shlex
@@ -10,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import click
+import webencodings
 
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.config.instances import for_instance
@@ -245,7 +245,7 @@ def _read_config_file(path: Path) -> str:
             hint="check the path given to --config",
         )
     try:
-        text = data.decode(json.detect_encoding(data))  # UTF-8, -16 or -32, without the BOM
+        text: str = webencodings.decode(data, "utf-8", "strict")[0]
     except UnicodeDecodeError as error:
         line = data.count(b"\n", 0, error.start) + 1
         raise ConfigError(

@@ -34,14 +34,22 @@ from ringlog.client.tables.text import (
     CsvLines,
     leading_metadata,
     metadata_row,
+    record_lines,
     record_row,
     to_json,
     without_guard,
 )
-from ringlog.services.files.export.folder import TOPIC_MARK, csv_header
+from ringlog.services.files.export.folder import (
+    TOPIC_MARK,
+    csv_header,
+    earlier_schemas,
+    parquet_schema,
+)
 
 if TYPE_CHECKING:
     import pyarrow
+
+    from ringlog.services.files.export.parquet_table import ParquetTable
 
 ROW_GROUP_BYTES = 32 << 20
 ROW_GROUP_ARRAYS = 20_000
@@ -51,11 +59,6 @@ LIST_BYTES = 64 << 10
 """How many records are converted to CSV together."""
 SAMPLE_RECORDS = 200
 SAMPLE_MS = 10_000
-_UNMARKED_TOMBSTONES = (
-    f"warning: the range has tombstones, but the --schema file has no column {TOMBSTONE!r}, so "
-    "they look like values with null fields; export this range with --metadata instead of "
-    "--schema, and use that file as --schema from now on"
-)
 
 
 class Layout(NamedTuple):
@@ -65,6 +68,10 @@ class Layout(NamedTuple):
     raw: bool
     schema: Path | None
     keep_formulas: bool
+    marks_deletions: bool
+    """Whether the file has a column for tombstones even if its range has none."""
+    selects_fields: bool
+    path: Path | None
 
 
 class Export(NamedTuple):
@@ -130,6 +137,11 @@ def write_json_lines(export: Export, out: BinaryIO) -> int:
     """Write an object on each line, and return their number."""
     count = 0
     with export.progress("writing"):
+        if export.layout.raw:
+            for records in export.lists():
+                out.write(record_lines(records))
+                count += len(records)
+            return count
         for record, row in export.rows(export.records()):
             metadata = metadata_row(record) if export.adds_metadata else {}
             renamed = {metadata_name(name, row): value for name, value in metadata.items()}
@@ -147,6 +159,8 @@ def write_csv(export: Export, out: BinaryIO) -> int:
         export = export._replace(layout=export.layout._replace(metadata=True)) if own else export
     else:
         fields = dict.fromkeys(RECORD_COLUMNS) if export.layout.raw else _find_fields(export)
+    if export.layout.marks_deletions:
+        fields[TOMBSTONE] = None
     # A file without columns could not even tell the number of its rows.
     metadata = METADATA_COLUMNS if export.adds_metadata or not fields else ()
     csv = CsvLines(guards_formulas=not export.layout.keep_formulas)
@@ -173,7 +187,6 @@ def _write_csv_rows(
 
     decode = export.decoder(fields)
     count = 0
-    has_tombstones = False
     for records in export.lists():
         rows: list[Sequence[object]] = []
         try:
@@ -184,14 +197,20 @@ def _write_csv_rows(
                 for record, row in export.rows(records):
                     if not (row.keys() <= fields.keys() or export.layout.schema):
                         raise changed_error(record.topic)
+                    if record.value is None and TOMBSTONE in row.keys() - fields.keys():
+                        raise _unmarked_tombstones()
                     rows.append(with_metadata(record, map(row.get, fields)))
-                    has_tombstones |= TOMBSTONE in row
         finally:
             write(rows)  # a pipe also gets the rows before a bad one
         count += len(rows)
-    if has_tombstones and TOMBSTONE not in fields:
-        export.say(_UNMARKED_TOMBSTONES)
     return count
+
+
+def _unmarked_tombstones() -> InvalidArgument:
+    return InvalidArgument(
+        f"the range has tombstones, but the --schema file has no column {TOMBSTONE!r} to mark them",
+        hint="export it with --metadata instead of --schema, and use that file as --schema later",
+    )
 
 
 def _find_fields(export: Export) -> dict[str, None]:
@@ -214,20 +233,18 @@ def write_parquet(export: Export, out: BinaryIO) -> int:
     import pyarrow as pa
     from pyarrow import parquet
 
-    from ringlog.client.consumer.replays.tables.batches import FieldTable, Table, has_metadata
+    from ringlog.client.consumer.replays.tables.batches import Table
+    from ringlog.services.files.export.parquet_table import ParquetTable
 
     layout = export.layout
     topic = export.replay.topic
-    table = Table()
-    if not layout.raw:
-        given = _schema_of(layout.schema) if layout.schema else None
-        is_export = given is not None and TOPIC_MARK in (given.metadata or {})
-        metadata = layout.metadata or (is_export and has_metadata(given))
-        table = FieldTable(topic, export.parser, given, metadata=metadata, tombstones=metadata)
+    table = Table() if layout.raw else _field_table(export)
     with export.progress("finding columns"):
         reader = export.consumer._replay_arrow(export.replay, table)
     schema = reader.schema
-    if isinstance(table, FieldTable) and not (table.has_surveyed or layout.schema):
+    if isinstance(table, ParquetTable) and not (
+        table.has_surveyed or layout.schema or table.earlier
+    ):
         schema = _recent_schema(export)
     schema = schema.with_metadata({**(schema.metadata or {}), TOPIC_MARK: topic})
     count = 0
@@ -247,15 +264,34 @@ def write_parquet(export: Export, out: BinaryIO) -> int:
                 size_bytes = 0
         if group:
             writer.write_table(pa.Table.from_batches(group))
-    has_tombstones = isinstance(table, FieldTable) and table.has_seen_tombstones
+    has_tombstones = isinstance(table, ParquetTable) and table.has_seen_tombstones
     if has_tombstones and TOMBSTONE not in schema.names:
-        export.say(_UNMARKED_TOMBSTONES)
+        raise _unmarked_tombstones()
     return count
+
+
+def _field_table(export: Export) -> "ParquetTable":
+    from ringlog.client.consumer.replays.tables.batches import RAW_SCHEMA, has_metadata
+    from ringlog.services.files.export.parquet_table import ParquetTable
+
+    layout = export.layout
+    topic = export.replay.topic
+    given = _schema_of(layout.schema) if layout.schema else None
+    is_export = given is not None and TOPIC_MARK in (given.metadata or {})
+    metadata = layout.metadata or (is_export and has_metadata(given))
+    table = ParquetTable(topic, export.parser, given, metadata=metadata, tombstones=metadata)
+    table.needs_tombstone_column = layout.marks_deletions
+    if given is None and layout.path is not None:
+        table.keeps_columns = not layout.selects_fields
+        for schema in earlier_schemas(layout.path, topic):
+            if schema.names != RAW_SCHEMA.names:
+                table.add_earlier(schema)
+    return table
 
 
 def _recent_schema(export: Export) -> "pyarrow.Schema":
     """Return the columns for an empty range. A folder's readers often take its first file's."""
-    from ringlog.client.consumer.replays.tables.batches import FieldTable, has_metadata
+    from ringlog.client.consumer.replays.tables.batches import has_metadata
 
     consumer = export.consumer
     topic = export.replay.topic
@@ -265,7 +301,7 @@ def _recent_schema(export: Export) -> "pyarrow.Schema":
         for one, start in consumer.beginning_offsets(ends).items()
     }
     stops = {one.partition: end for one, end in ends.items()}
-    table = FieldTable(topic, export.parser, None, metadata=export.layout.metadata)
+    table = _field_table(export)
     with suppress(RinglogError):  # these records are outside the range, and must not fail it
         consumer._replay_arrow(Replay(topic, starts, stops, timeout_ms=SAMPLE_MS), table)
     if has_metadata(table.schema) and table.schema.names[-1] == "_headers":
@@ -277,11 +313,8 @@ def _recent_schema(export: Export) -> "pyarrow.Schema":
 
 
 def _schema_of(path: Path) -> "pyarrow.Schema":
-    from ringlog.client.tables.parquet import open_parquet
-
     try:
-        with path.open("rb") as file:
-            return open_parquet(file).schema_arrow
+        return parquet_schema(path)
     except (ValueError, OSError) as error:
         raise InvalidArgument(f"--schema {path}: {error}", hint="name a Parquet file") from None
 

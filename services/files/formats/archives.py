@@ -54,7 +54,7 @@ OPAQUE_KINDS = {
     rb"\xff\xd8\xff[\xdb\xe0-\xef]": "a JPEG image",
     rb"\x7fELF": "an ELF program",
 }
-"""Files without rows inside, so whoever sends one means its bytes."""
+"""Files without rows inside, which `--format bytes` cuts into lines."""
 _KINDS = _TABLES_AND_ARCHIVES | OPAQUE_KINDS
 
 

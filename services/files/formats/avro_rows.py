@@ -20,7 +20,7 @@ from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.tables.text import key_of
 from ringlog.services.files.bad_rows import BAD_ROWS_HINT
 from ringlog.services.files.blocks import Block
-from ringlog.services.files.folders import PathField, members
+from ringlog.services.files.folders import NO_FIELDS_HINT, PathField, members
 from ringlog.services.files.formats.archives import DamagedArchive
 from ringlog.services.files.formats.avro_unions import NamedValue
 from ringlog.services.files.formats.avro_values import AvroValues, NoJsonForm
@@ -92,7 +92,7 @@ class AvroReader:
         if path_fields and not self._values.are_records:
             raise InvalidArgument(
                 f"the folders' names hold {listed(path_fields)}, but the Avro rows are not records",
-                hint="name the files one by one to send them without the fields of their folders",
+                hint=NO_FIELDS_HINT,
             )
         self._added = {
             name: one for name, one in path_fields.items() if name not in self._values.names

@@ -36,7 +36,7 @@ def alike_branches(union: list[graph.Node]) -> list[int]:
     return sorted({n for a, b in pairs if _look_alike(union[a], union[b]) for n in (a, b)})
 
 
-def name_of(branch: graph.Node) -> str:
+def _name_of(branch: graph.Node) -> str:
     """Return the name that Avro uses for a branch: its full name, or else its type."""
     return str(branch["name" if branch["type"] in graph.NAMED else "type"])
 
@@ -50,7 +50,7 @@ def with_name(branch: graph.Node) -> graph.Node:
         "name": f"_RinglogBranch{id(branch)}",
         "fields": [{"name": "value", "type": branch}],
         "logicalType": _NAMED_BRANCH,
-        "branch": name_of(branch),
+        "branch": _name_of(branch),
         "is_record": branch["type"] == "record",
     }
 

@@ -3,13 +3,13 @@
 A row that does not fit the header is refused, because its cells may be in the wrong columns.
 """
 
-import codecs
 import csv
 import dataclasses
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import chain, islice, starmap, zip_longest
+from contextlib import suppress
+from itertools import chain, islice, starmap, takewhile, zip_longest
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -20,15 +20,15 @@ from ringlog.client.tables.rows import struct_type
 from ringlog.services.files.blocks import Block
 from ringlog.services.files.folders import CsvHeader, PathField
 from ringlog.services.files.formats.lines import (
+    BLOCK_ROWS,
     ENCODING_HINT,
     MAX_RECORD_BYTES,
     SMALL_BYTES,
     Line,
-    line_ending,
+    is_plain_text,
     line_error,
     listed,
     lists_of,
-    plain_text,
 )
 
 SEPARATORS = "\t;|,"
@@ -37,7 +37,11 @@ SEPARATORS = "\t;|,"
 _TOTALS = frozenset({"total", "totals", "total:", "subtotal", "grand total", "sum"})
 _MAX_HEADER_CHARACTERS = 50_000
 _MAX_TITLE_LINES = 10
-_HEADER_HINT = "remove any lines above the header row"
+_SAMPLE_ROWS = 20
+_MISSING = frozenset({"", "-", "--", "?", "n/a", "#n/a", "na", "nan", "none", "null", "unknown"})
+_HEADER_HINT = "remove any title, comment or other line above the header row"
+FIRST_ROW = "first-row"
+"""The value of `--columns` which says that the first row, and no other, has the names."""
 
 
 class Row(NamedTuple):
@@ -52,8 +56,7 @@ class _Lines:
     """Hands out lines one by one, and shows those that have been read with them."""
 
     def __init__(self, utf8: Iterator[bytes], is_complete: Callable[[bytes], bool]) -> None:
-        self._ending, utf8 = line_ending(utf8)
-        self._lists = lists_of(utf8, self._ending, MAX_RECORD_BYTES, is_complete)
+        self._lists = lists_of(utf8, None, MAX_RECORD_BYTES, is_complete)
         self.numbers = range(0)
         """Those of the latest list, whose end is `unread`."""
         self.unread: deque[bytes] = deque()
@@ -64,7 +67,7 @@ class _Lines:
             unread = self.unread = deque(lines)
             while unread:
                 number = self.numbers.stop - len(unread)
-                yield number, unread.popleft().removeprefix(codecs.BOM_UTF8) + self._ending
+                yield number, unread.popleft()
 
 
 @dataclasses.dataclass(kw_only=True, slots=True)
@@ -79,8 +82,10 @@ class CsvReader:
     as_json: bool
     types: Mapping[str, str]
     path_fields: Mapping[str, PathField]
-    warn: Callable[[str, str], object]
-    """Takes the kind of a warning and its text."""
+    columns_option: str | None
+    """`FIRST_ROW`, or the names for an input without a header row, separated by commas."""
+    keeps_totals: bool
+    prefers_tabs: bool
     check_size: Callable[[int, int], None]
     """Takes a line number and the size of its row, and raises if that is too large to send."""
     log_header: CsvHeader | None = None
@@ -93,7 +98,6 @@ class CsvReader:
     _time_column: int | None = None
     _may_be_title: bool = False
     """True if the first row has one name, and no option confirms that it is the header."""
-    _has_sent: bool = False
     _folded_names: list[str] = dataclasses.field(default_factory=list)
     _typed_names: dict[str, str] = dataclasses.field(default_factory=dict)
     """`types` by the names as the header row spells them."""
@@ -101,10 +105,12 @@ class CsvReader:
     """The `path_fields` that are not columns."""
     _struct: type[msgspec.Struct] | None = None
     """Has a field for each of `_names` and `_added`."""
-    _first_row: int = 0
+    _doubts: dict[int, InvalidArgument] = dataclasses.field(default_factory=dict)
+    """The rows that are probably not data, by their numbers."""
     _taken: list[Line] = dataclasses.field(default_factory=list)
     """The lines of the row that is being parsed, since a quoted cell can span several."""
     _has_held_back: bool = False
+    _has_rows: bool = False
 
     def blocks(
         self, utf8: Iterator[bytes], is_complete: Callable[[bytes, bool], bool]
@@ -126,7 +132,9 @@ class CsvReader:
             for row in self._below_header(lines):
                 if row is not None and not self._repeats_header(row):
                     rows.append(row)
-                    self._first_row = self._first_row or row.number
+                    self._look_at(row, lines.unread)
+                if rows and len(rows) < BLOCK_ROWS and _has_totals(rows[-1].cells):
+                    continue  # it is data only if another row follows
                 # Between two rows, the parser holds no line, so the unread ones can bypass it.
                 is_new_list = bool(rows) and lines.numbers is not tried
                 if is_new_list or not lines.unread:
@@ -140,6 +148,51 @@ class CsvReader:
         except RinglogError:
             yield from _as_block(rows)
             raise
+        if rows:
+            self._check_for_totals(rows[-1])
+        yield from _as_block(rows)
+
+    def _look_at(self, row: Row, below: Iterable[bytes]) -> None:
+        if not (self._has_rows or self.columns_option):
+            self._check_for_units(row, below)
+        self._has_rows = True
+        if not all(row.cells):
+            self._check_for_totals(row)
+
+    def _check_for_totals(self, row: Row) -> None:
+        if _has_totals(row.cells) and not self.keeps_totals:
+            hint = "remove it, or add --csv-keep-totals if it is data"
+            self._doubts[row.number] = line_error(row.number, "looks like a row of totals", hint)
+
+    def _check_for_units(self, row: Row, below: Iterable[bytes]) -> None:
+        """Doubt a first row that has words wherever the rows below it have numbers."""
+        sample = self._sample(below, self.separator)
+        if len(sample) < 2 or any(map(looks_like_number, row.cells)):
+            return
+        words = {
+            cell.strip().casefold()
+            for cell, *others in zip(row.cells, *sample, strict=False)
+            if all(map(looks_like_number, others))
+        }
+        # In a short file with one such column, a single word shows too little.
+        is_plain = len(words) > 1 or len(sample) > 4 or not all(row.cells)
+        if (words - _MISSING and is_plain) or (any(words) and not row.cells[0]):
+            self._doubts[row.number] = line_error(
+                row.number,
+                "has no number, unlike the rows below, so it looks like units or a second header",
+                f"keep one header row, or add --columns {FIRST_ROW} if this row is data",
+            )
+
+    def _sample(self, lines: Iterable[bytes], separator: str | None) -> list[list[str]]:
+        """Return the first rows of lines that have been read ahead, without the empty ones."""
+        texts = (
+            line[:SMALL_BYTES].decode(errors="replace") for line in islice(lines, _SAMPLE_ROWS)
+        )
+        rows = []
+        with suppress(csv.Error):  # the last row may be cut off
+            for cells in self._parser(texts, separator):
+                rows += [cells] if any(map(str.strip, cells)) else []
+        return rows
 
     def _ends_row(self, last: bytes) -> bool:
         if not self._names:
@@ -155,18 +208,18 @@ class CsvReader:
 
     def _split_at_once(self, lines: _Lines) -> Block | None:
         """Return the unread lines as rows, if each is one row, and neither empty nor a header."""
-        if (text := plain_text(lines.unread)) is None or text.count("\n") >= len(lines.unread):
+        if not is_plain_text(lines.unread):
             return None
         try:
-            rows = list(self._parser(iter(text.split("\n"))))
+            rows = list(self._parser(map(bytes.decode, lines.unread)))
         except csv.Error:
             return None
         if len(rows) != len(lines.unread) or not all(rows):
             return None
-        if not _first_cells(rows).isdisjoint(["", *self._folded_names]):
+        if not _first_cells(rows).isdisjoint(["", *self._folded_names, *_TOTALS]):
             return None
         return Block(
-            lines.numbers[-len(rows) :], [line.rstrip(b"\r") for line in lines.unread], rows
+            lines.numbers[-len(rows) :], [line.rstrip(b"\r\n") for line in lines.unread], rows
         )
 
     def _below_header(self, source: _Lines) -> Iterator[Row | None]:
@@ -174,9 +227,10 @@ class CsvReader:
         blank = b' "\r\n' + SEPARATORS.encode()
         if (first := next((line for line in lines if line[1].strip(blank)), None)) is None:
             return
-        if declared := re.fullmatch(rb"sep=([\t !#-~])[\r\n]+", first[1]):  # as Excel writes it
+        given = self.columns_option not in {None, FIRST_ROW}
+        if declared := re.fullmatch(rb"sep=([\t !#-~])[\r\n]*", first[1]):  # as Excel writes it
             self.separator = self.separator or declared[1].decode()
-        elif self.log_header and self._is_data(first, source.unread, self.log_header):
+        elif not given and self.log_header and self._is_data(first, source.unread, self.log_header):
             self.lacks_header = True
             self.separator, names = self.log_header
             self._read_header(Row(first[0], b"", list(names)))
@@ -184,9 +238,13 @@ class CsvReader:
             return
         else:
             lines = chain([first], lines)
-            self._may_be_title = self.separator is None and self.key_field is None
-            self.separator = self.separator or self._detect_separator(first)
+            self._may_be_title = not (self.separator or self.key_field or self.columns_option)
+            self.separator = self.separator or self._detect_separator(first, source.unread)
         rows = self._split(lines)
+        if given:
+            self._read_header(Row(first[0], b"", str(self.columns_option).split(",")))
+            yield from rows
+            return
         if (header := next(filter(None, rows), None)) is None:
             return
         try:
@@ -200,6 +258,10 @@ class CsvReader:
                 f"names; {_HEADER_HINT}, and give each column a name of its own"
             )
             raise reworded(error, hint=hint) from None
+        if self._may_be_title:  # before a second line of the title is sent as a row
+            whole = takewhile(lambda line: line.count(b'"') % 2 == 0, source.unread)
+            for number, line in enumerate(islice(whole, _MAX_TITLE_LINES), header.number + 1):
+                self._check_for_title(number, line)
         yield from rows
 
     def _is_data(self, first: Line, below: Iterable[bytes], header: CsvHeader) -> bool:
@@ -247,9 +309,13 @@ class CsvReader:
         names = self._folded_names
         if row.cells[0].strip().casefold() not in names:
             return False
-        if (cells := _normalized(row.cells)) == names:
-            self.warn("header", f"line {row.number} repeats the header row, and is not sent")
-        elif sorted(cells) == sorted(names):
+        cells = _normalized(row.cells)
+        if len(names) == 1 and cells == names:
+            if self.columns_option:
+                return False
+            hint = f"remove it, or add --columns {FIRST_ROW} if it is data"
+            raise line_error(row.number, "repeats the name of the only column", hint)
+        if cells != names and sorted(cells) == sorted(names):
             raise line_error(
                 row.number,
                 "is a header row with the columns in another order",
@@ -257,19 +323,12 @@ class CsvReader:
             )
         return cells == names
 
-    def explained(self, row: Row, error: InvalidArgument) -> InvalidArgument:
-        """Name the likely cause if a number or a time is missing directly below the header."""
-        if row.number != self._first_row or any(map(looks_like_number, row.cells)):
-            return error
-        hint = "if this is a row of units or the second row of the header, remove it"
-        return reworded(error, hint=f"{hint}; otherwise, {error.hint}")
-
     def parse_block(self, block: Block) -> tuple[list[str], Sequence[bytes], list[str]] | None:
-        """Like `parse` for each row, or None if one may need an error or a warning."""
+        """Like `parse` for each row, or None if one may need an error."""
         rows = block.details
         if self._may_be_title or set(map(len, rows)) != {len(self._names)}:
             return None
-        if not _TOTALS.isdisjoint(_first_cells(rows)) or plain_text(block.rows) is None:
+        if not (self._doubts.keys().isdisjoint(block.numbers) and is_plain_text(block.rows)):
             return None
         try:
             values = self._json_rows(block) if self.as_json else block.rows
@@ -280,16 +339,13 @@ class CsvReader:
 
     def parse(self, row: Row) -> tuple[str, bytes, str]:
         """Return a row's key, value and time. A missing cell is empty. Raises InvalidArgument."""
+        if doubt := self._doubts.pop(row.number, None):
+            raise doubt
         if self._may_be_title:
-            self._check_for_title(row)
+            self._check_for_title(row.number, row.text)
         if len(row.cells) != len(self._names):
             self._check_width(row)
-        if row.cells[0].strip().casefold() in _TOTALS:
-            self.warn("total", f"line {row.number} looks like a row of totals, and is sent too")
-        try:
-            value = self._json(row.number, row.cells) if self.as_json else row.text
-        except InvalidArgument as error:
-            raise self.explained(row, error) from None
+        value = self._json(row.number, row.cells) if self.as_json else row.text
         (key,) = self._cells([row.cells], self._key_column, self.key_field)
         (time,) = self._cells([row.cells], self._time_column, self.time_field)
         return key, value, time
@@ -327,8 +383,8 @@ class CsvReader:
         """Return the names in the header row, without regard to case."""
         return tuple(name.casefold() for name in self._names)
 
-    def _detect_separator(self, header: Line) -> str:
-        """Return the most frequent separator of those that yield the key column, or else of all."""
+    def _detect_separator(self, header: Line, below: Iterable[bytes]) -> str:
+        """Return the header's separator. Of several, only one may fit the key and the rows."""
         self.check_size(header[0], len(header[1]))
         text = header[1].decode(errors="replace").casefold()
         unquoted = re.sub(r'"[^"]*"?', "", text) if self.has_quotes else text
@@ -338,21 +394,24 @@ class CsvReader:
             found = [
                 one for one in found if key in (name.strip(' "\r\n') for name in text.split(one))
             ] or found
-        separator = max(found, key=unquoted.count, default=",")
-        if len(found) > 1 and (self.as_json or self.key_field is not None):
-            self.warn(
-                "separator",
-                f"the header row contains {listed(found)}; columns are split at {separator!r} "
-                "unless you give --csv-separator",
-            )
-        return separator
+        if self.prefers_tabs and "\t" in found:
+            return "\t"
+        if len(found) > 1 and below:
+            samples = {one: self._sample(chain([header[1]], below), one) for one in found}
+            fitting = [one for one in found if len(set(map(len, samples[one]))) == 1]
+            if len(fitting) > 1:
+                problem = f"could be split at any of {listed(fitting)}, like the rows below it"
+                raise line_error(header[0], problem, "choose with --csv-separator")
+            found = fitting or found
+        return max(found, key=unquoted.count, default=",")
 
-    def _parser(self, lines: Iterator[str]) -> Iterator[list[str]]:
-        assert self.separator is not None
+    def _parser(self, lines: Iterator[str], separator: str | None = None) -> Iterator[list[str]]:
+        separator = separator or self.separator
+        assert separator is not None
         csv.field_size_limit(MAX_RECORD_BYTES)
         quoting: Literal[0, 3] = csv.QUOTE_MINIMAL if self.has_quotes else csv.QUOTE_NONE
         return csv.reader(
-            lines, delimiter=self.separator, quoting=quoting, skipinitialspace=True, strict=True
+            lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=True
         )
 
     def _split(self, lines: Iterator[Line]) -> Iterator[Row | None]:
@@ -377,12 +436,8 @@ class CsvReader:
         except csv.Error as error:
             if self._has_held_back:
                 return  # the quote may be closed in that line
-            if "new-line" in str(error):
-                problem, hint = "has mixed line endings", "end all lines in the same way"
-            else:
-                problem = f"is not valid CSV ({error})"
-                hint = 'close each quote and write " as "", or add --csv-no-quotes'
-            raise line_error(taken[0][0], problem, hint) from None
+            hint = 'close each quote and write " as "", or add --csv-no-quotes'
+            raise line_error(taken[0][0], f"is not valid CSV ({error})", hint) from None
 
     def _read_header(self, header: Row) -> None:
         self._width = len(header.cells)
@@ -394,6 +449,8 @@ class CsvReader:
             if name not in names
         }
         self._may_be_title &= len(names) == 1
+        if header.text and not self.columns_option and self.key_field in {None, *self._added}:
+            self._check_names(header.number)
         if self.as_json:
             self._check_json_names(header)
             self._struct = struct_type(dict.fromkeys([*names, *self._added], Any))
@@ -406,18 +463,18 @@ class CsvReader:
             self._time_column = _column(header.number, names, self.time_field, "--timestamp-field")
         if self.key_field is not None and self.key_field not in self._added:
             self._key_column = _column(header.number, names, self.key_field, "--key-field")
-        elif "" in names[1:]:
-            self.warn(
-                "unnamed",
-                f"the header row in line {header.number} has a column without a name; if the "
-                "header has two rows, remove the upper one",
-            )
-        elif numbers := [name for name in names if re.fullmatch(r"[-+]?\d[\d.,:/-]*", name)]:
-            self.warn(
-                "no header",
-                f"line {header.number} is taken for the header row and is not sent, although it "
-                f"contains {listed(numbers[:1])}; if the file has no header row, add one",
-            )
+
+    def _check_names(self, number: int) -> None:
+        """Refuse a first row that may be data, or the upper row of a header."""
+        if numbers := list(filter(looks_like_number, self._names)):
+            problem = f"has {listed(numbers[:1])}, so it may not be a header row"
+            hint = "if the file has none, give its names with --columns NAME,NAME"
+        elif "" in self._names[1:]:
+            problem = "is a header row with a column that has no name"
+            hint = f"name each column, and {_HEADER_HINT}"
+        else:
+            return
+        raise line_error(number, problem, f"{hint}; --columns {FIRST_ROW} takes it as the header")
 
     def _check_json_names(self, header: Row) -> None:
         if any("\ufffd" in name for name in self._names):
@@ -429,16 +486,12 @@ class CsvReader:
                 raise line_error(header.number, problem, "each field of JSON needs its own name")
             seen.add(name)
 
-    def _check_for_title(self, row: Row) -> None:
-        """Refuse the first row if it has more columns than the header, and warn of later ones."""
-        unquoted = re.sub(rb'"[^"]*"', b"", row.text).decode(errors="replace")
+    def _check_for_title(self, number: int, text: bytes) -> None:
+        unquoted = re.sub(rb'"[^"]*"', b"", text).decode(errors="replace").rstrip("\r\n")
         if separator := next((one for one in SEPARATORS if one in unquoted.rstrip(one)), None):
             problem = f"has columns separated by {separator!r}, but the first row has only one"
             hint = f"{_HEADER_HINT}; if there is only one column, give --csv-separator ,"
-            if not self._has_sent:
-                raise line_error(row.number, problem, hint)
-            self.warn("title", f"line {row.number} {problem}; {hint}")
-        self._has_sent = True
+            raise line_error(number, problem, hint)
 
     def _check_width(self, row: Row) -> None:
         count, named = len(row.cells), len(self._names)
@@ -450,7 +503,7 @@ class CsvReader:
                 "at their end, add --csv-short-rows",
             )
         # Only the row's text can carry a value whose column has no name.
-        width = named if self.as_json else self._width
+        width = self._width if self.columns_option and not self.as_json else named
         if any(map(str.strip, row.cells[width:])):
             raise line_error(
                 row.number,
@@ -458,17 +511,16 @@ class CsvReader:
                 f"column{'' if named == 1 else 's'}",
                 f"{_HEADER_HINT}, and quote values with a {self.separator!r}",
             )
-        if any(map(str.strip, row.cells[named:])):
-            self.warn(
-                "unnamed",
-                f"line {row.number} has a value in a column without a name; if the file starts "
-                f"with a title, {_HEADER_HINT}",
-            )
 
 
 def looks_like_number(cell: str) -> bool:
     """Return True for a number, a date or a time, which a name or a unit is not."""
     return re.fullmatch(r"[-+]?\d[\d.,:/ TZ+-]*", cell.strip()) is not None
+
+
+def _has_totals(cells: list[str]) -> bool:
+    label = next(filter(None, map(str.strip, cells)))
+    return label.casefold() in _TOTALS and any(re.search(r"\d", cell) for cell in cells)
 
 
 def _as_block(rows: list[Row]) -> Iterator[Block]:

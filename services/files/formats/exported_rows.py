@@ -14,14 +14,9 @@ from ringlog.services.files.blocks import Block
 from ringlog.services.files.formats.lines import MAX_RECORD_BYTES, line_error
 from ringlog.services.files.json_records import Content
 
-READ_BACK_WARNING = (
-    "the input is an export with metadata, whose columns become fields of the values; to restore "
-    "the keys, times, headers and tombstones, use --format export"
-)
-EXPORT_START = re.compile(rb'\{?"_?partition"(:\d+)?,"_?offset"(:\d+)?,"_?timestamp"')
 _CELL = re.compile(r'(?:"((?:[^"]++|"")*+)"|([^",]*+))(,|\Z)')
 _METADATA = frozenset({"_partition", "_offset", "_timestamp", "_key", "_headers"})
-_HINT = "--format export takes only unchanged files of ringlog export"
+_HINT = "an export must be unchanged; to send its rows as they are, give --format csv or value"
 
 
 def exported_record(form: str, number: int, data: bytes, names: Any) -> Content:  # noqa: ANN401 a row's detail

@@ -1,4 +1,4 @@
-"""Split a JSON array into its items, holding little more than one of them in memory."""
+"""Split a JSON document into its array's items, holding little more than one of them in memory."""
 
 import json
 import re
@@ -10,7 +10,7 @@ from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.services.files.blocks import Block
 from ringlog.services.files.formats.lines import BLOCK_ROWS, CHUNK_BYTES, line_error
 
-_TOKEN = re.compile(r"[^ \t\r\n\ufeff]")
+_TOKEN = re.compile(r"[^ \t\r\n]")
 _STRING_OR_SPACE = re.compile(rb'("(?:[^"\\]++|\\.)*+")|\s+')
 _CUT_TOKEN_LENGTH = 16
 """What happens this close to the end of the buffer may come from a token that is cut in two."""
@@ -20,8 +20,14 @@ _scan = json.JSONDecoder(parse_int=str, parse_float=str).raw_decode
 class JsonArray:
     """Reads one input. Items lose the spaces between their tokens, and are otherwise unchanged."""
 
-    def __init__(self, utf8: Iterator[bytes], check_size: Callable[[int, int], None]) -> None:
-        """`check_size` takes an item's number and size, and raises if that is too large to send."""
+    def __init__(
+        self, utf8: Iterator[bytes], check_size: Callable[[int, int], None], *, needs_array: bool
+    ) -> None:
+        """`check_size` takes an item's number and size, and raises if that is too large to send.
+
+        Unless the input `needs_array`, any other JSON values are its items, as jq prints them.
+        """
+        self._needs_array = needs_array
         self._texts = (chunk.decode(errors="surrogateescape") for chunk in utf8 if chunk)
         self._check_size = check_size
         self._text = ""
@@ -51,12 +57,22 @@ class JsonArray:
             raise failure
 
     def _items(self) -> Iterator[bytes]:
-        if self._peek() != "[":
+        if self._peek() == "[":
+            yield from self._array_items()
+        elif self._needs_array and self._peek():
             raise InvalidArgument(
                 "the input is not a JSON array",
-                hint="omit --format for JSON lines; for an array inside an object, pipe in the "
-                "output of: jq -c '.FIELD[]' FILE",
+                hint="use --format jsonl for JSON lines; for an array inside an object, pipe in "
+                "the output of: jq -c '.FIELD[]' FILE",
             )
+        while self._peek():
+            self._number += 1
+            item = self._item()
+            if self._peek() not in {"", "{"}:
+                raise self._invalid(f"is followed by {self._peek()!r}, so the input is not JSON")
+            yield item
+
+    def _array_items(self) -> Iterator[bytes]:
         self._at += 1
         following = self._peek()
         while following != "]":
@@ -115,7 +131,8 @@ class JsonArray:
         return bool(more)
 
     def _invalid(self, problem: str) -> InvalidArgument:
-        return line_error(self._number, problem, "check that the file is complete JSON", "item")
+        hint = "check that the file is complete, and has no comment, trailing comma or other text"
+        return line_error(self._number, problem, hint, "item")
 
 
 def _compact(item: bytes) -> bytes:

@@ -11,14 +11,6 @@ from ringlog.services.files.formats.lines import line_error, listed
 from ringlog.services.files.json_records import Content
 from ringlog.storage.records.codec import MAX_TIMESTAMP
 
-DUMP_START = re.compile(
-    rb'\s*\{"topic": ?"[\w.-]+", ?"partition": ?\d+, ?"offset": ?\d+, ?"(tstype|broker)":'
-)
-DUMP_ADVICE = "to restore the keys, times, headers and tombstones, use --format kcat"
-REPLACED_WARNING = (
-    "has the character U+FFFD, which jq and editors put in place of bytes that are not UTF-8. If "
-    "the dump went through such a tool, its binary records are damaged; load the original dump"
-)
 MAX_ESCAPE_BYTES = len(r"\u0000")
 """A line can be this many times as long as its record."""
 
@@ -42,11 +34,16 @@ def kcat_record(number: int, line: bytes) -> Content:
     raise line_error(number, problem, _HINT)
 
 
-def has_replacement_character(content: Content) -> bool:
-    """Return True if a record's key, value or headers have U+FFFD."""
+def check_for_damage(number: int, content: Content) -> None:
+    """Raise InvalidArgument if a record's key, value or headers have U+FFFD."""
     key, value, headers, _ = content
     parts = [key, value, *(part for name, text in headers for part in (name.encode(), text))]
-    return any(part and b"\xef\xbf\xbd" in part for part in parts)
+    if any(part and b"\xef\xbf\xbd" in part for part in parts):
+        raise line_error(
+            number,
+            "has the character U+FFFD, with which jq and editors replace bytes that are not UTF-8",
+            "load the dump as kcat printed it; if the character is meant, add --encoding utf-8",
+        )
 
 
 def _record(pairs: object) -> Content:

@@ -6,11 +6,13 @@ from a final delimiter. At most one chunk and one record of `max_record_bytes` a
 """
 
 import codecs
-import json
+import io
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import BinaryIO
+
+import webencodings
 
 from ringlog.client.errors import InvalidArgument, RecordTooLarge
 
@@ -46,13 +48,14 @@ def chunks_of(stream: BinaryIO, on_read: Callable[[int], object]) -> Iterator[by
 
 def lists_of(
     chunks: Iterable[bytes],
-    delimiter: bytes,
+    delimiter: bytes | None,
     max_record_bytes: int,
     is_complete: Callable[[bytes], bool] = bool,
 ) -> Iterator[tuple[range, list[bytes]]]:
     """Yield the records in `chunks` as they arrive, in lists, each after the range of its numbers.
 
-    Bytes after the last delimiter are a record if `is_complete` says so.
+    Bytes after the last delimiter are a record if `is_complete` says so. Without a delimiter, each
+    record is a line with its own ending, which no chunk may cut in two.
 
     Raises:
         RecordTooLarge: No delimiter was found within `max_record_bytes`.
@@ -61,15 +64,20 @@ def lists_of(
     number = 0
     for chunk in chunks:
         # Search only the new bytes, so that a long record in many chunks takes linear time.
-        search_start = max(0, len(rest) - len(delimiter) + 1)
+        search_start = max(0, len(rest) - len(delimiter or b"\n") + 1)
         rest += chunk
-        if rest.find(delimiter, search_start) >= 0:
+        pieces = []
+        if delimiter is None:
+            end = max(rest.rfind(b"\n", search_start), rest.rfind(b"\r", search_start)) + 1
+            pieces = bytes(rest[:end]).splitlines(keepends=True)
+            del rest[:end]
+        elif rest.find(delimiter, search_start) >= 0:
             pieces = bytes(rest).split(delimiter)
             rest = bytearray(pieces.pop())
-            for start in range(0, len(pieces), BLOCK_ROWS):
-                records = pieces[start : start + BLOCK_ROWS]
-                yield range(number + 1, number + len(records) + 1), records
-                number += len(records)
+        for start in range(0, len(pieces), BLOCK_ROWS):
+            records = pieces[start : start + BLOCK_ROWS]
+            yield range(number + 1, number + len(records) + 1), records
+            number += len(records)
         if len(rest) > max_record_bytes:
             raise RecordTooLarge(
                 f"record {number + 1} of the input is longer than {max_record_bytes} bytes",
@@ -79,15 +87,16 @@ def lists_of(
         yield range(number + 1, number + 2), [last]
 
 
-def plain_text(lines: Sequence[bytes]) -> str | None:
-    """Join lines, or return None if one is large, has a BOM or is not UTF-8."""
-    if max(map(len, lines)) >= SMALL_BYTES:
-        return None
+def is_plain_text(lines: Sequence[bytes]) -> bool:
+    """Return True if all lines are small, and valid UTF-8."""
+    joined = b"\n".join(lines)
+    if len(joined) >= SMALL_BYTES and max(map(len, lines)) >= SMALL_BYTES:
+        return False
     try:
-        text = b"\n".join(lines).decode()
+        joined.decode()
     except UnicodeDecodeError:
-        return None
-    return None if "\ufeff" in text else text
+        return False
+    return True
 
 
 def without_hole(chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:
@@ -103,43 +112,48 @@ def without_hole(chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:
 
 
 def as_utf8(chunks: Iterator[bytes], encoding: str | None, delimiter: bytes) -> Iterator[bytes]:
-    """Convert text to UTF-8. Without an `encoding`, detect UTF-8, UTF-16 or UTF-32.
+    """Convert text to UTF-8, from the encoding of its BOM, or else from `encoding` or UTF-8.
 
     Bytes that are invalid in the encoding stay invalid, so that the caller can name their line.
+    No chunk ends between a CR and its LF.
     """
-    head = b""
-    while len(head) < 4 and delimiter not in head and (more := next(chunks, b"")):
-        head += more
-    # NUL bytes reveal UTF-16 without a BOM, unless they are the delimiter.
-    encoding = encoding or json.detect_encoding(head[:4].replace(delimiter, b" " * len(delimiter)))
-    decoder = codecs.getincrementaldecoder(encoding)("surrogateescape")
-    # In UTF-8 they stay as they are. Those of another encoding could then form valid UTF-8.
-    errors = "surrogateescape" if "utf-8" in codecs.lookup(encoding).name else "surrogatepass"
+    codec = codecs.lookup(encoding or "utf-8")
+    decoder = webencodings.IncrementalDecoder(
+        webencodings.Encoding(codec.name, codec), "surrogateescape"
+    )
+    decode = decoder.decode
+    if codec.name.startswith("utf-32"):  # its BOM would pass for that of UTF-16
+        decode = codec.incrementaldecoder("surrogateescape").decode
+    newlines = io.IncrementalNewlineDecoder(None, translate=False)
+    ending = delimiter.decode(errors="surrogateescape")
+    joined_mark = re.compile(f"([\r\n]|{re.escape(ending)})\ufeff")
+    before = "\n"
     try:
-        for chunk in chain([head], chunks):
-            yield decoder.decode(chunk).encode(errors=errors)
-        yield decoder.decode(b"", final=True).encode(errors=errors)
+        for chunk in chain(filter(None, chunks), [b""]):
+            # The decoder waits for three bytes, but a short first line from a pipe must not wait.
+            is_short = decoder.encoding is None and len(chunk) < 3 and chunk.endswith(delimiter)
+            text = decode(chunk, is_short or not chunk)
+            if delimiter == b"\n":
+                text = newlines.decode(text, final=not chunk)
+            if "\ufeff" in text:  # concatenated files have a BOM at the start of each part
+                text = joined_mark.sub(r"\1", before + text)[len(before) :]
+            before = text[-1:] or before
+            # In UTF-8, invalid bytes stay as they are. Others could then form valid UTF-8.
+            is_utf8 = (decoder.encoding or codec).name.startswith("utf-8")
+            yield text.encode(errors="surrogateescape" if is_utf8 else "surrogatepass")
     except UnicodeError as error:
         raise InvalidArgument(
-            f"the input is not valid {encoding}: {getattr(error, 'reason', error)}",
+            f"the input is not valid {(decoder.encoding or codec).name}: "
+            f"{getattr(error, 'reason', error)}",
             hint=f"check that the file is complete, or {ENCODING_HINT}",
         ) from None
 
 
-def with_lf_endings(utf8: Iterator[bytes]) -> Iterator[bytes]:
-    """Replace CR with LF if lines end with a CR alone, as in some exports on macOS."""
-    ending, utf8 = line_ending(utf8)
-    return (chunk.replace(b"\r", b"\n") for chunk in utf8) if ending == b"\r" else utf8
-
-
-def line_ending(utf8: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Return CR if the first lines end with that alone, or else LF, and the whole input."""
+def with_first_line(utf8: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
+    """Return the input's start, up to the end of a chunk with a whole line, and the whole input."""
     head = b""
     for chunk in utf8:
         head += chunk
-        unquoted = re.sub(rb'"[^"]*"', b"_", head.rstrip(b"\r"))
-        if b"\r" in unquoted and b"\n" not in unquoted:
-            return b"\r", chain([head], utf8)
-        if b"\n" in head or len(head) > 1 << 20:
+        if len(head) >= SMALL_BYTES or re.search(rb"[\r\n]", head.lstrip()):
             break
-    return b"\n", chain([head], utf8)
+    return head, chain([head], utf8)

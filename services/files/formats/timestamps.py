@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -10,7 +10,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.arguments import MIN_TIMESTAMP_MS
 
-_UNITS_MS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("1e-3"), "ns": Decimal("1e-6")}
+UNITS_MS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("1e-3"), "ns": Decimal("1e-6")}
 _NUMBER = re.compile(r"[-+]?\d{1,30}(\.\d*)?([eE][-+]?\d\d?)?")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
@@ -18,7 +18,6 @@ _YEAR_2500_MS = 16_725_225_600_000
 """A larger number is in another unit, or is a date such as 20260131080000."""
 _MAX_DIGITS = 20
 """Those of the year 2500 in nanoseconds."""
-_NO_ZONE_WARNING = "times without a zone count as UTC unless you give --timestamp-zone"
 _FORMAT_HINT = (
     "give --timestamp-format, which is s, ms, us, ns or a pattern such as '%d.%m.%Y %H:%M'"
 )
@@ -52,13 +51,11 @@ _SPELLINGS = (
 class TimeParser:
     """Reads unambiguous dates and Unix milliseconds, or else the unit or pattern in `form`."""
 
-    def __init__(
-        self, form: str | None, zone: str | None, warn: Callable[[str, str], object]
-    ) -> None:
-        """`warn` takes the kind of a warning and its text. Raises InvalidArgument."""
+    def __init__(self, form: str | None, zone: str | None, clock_change: str | None) -> None:
+        """`clock_change` chooses the offset from "before" or "after". Raises InvalidArgument."""
         self._form = form
-        self._pattern = None if form in _UNITS_MS else form
-        self._warn = warn
+        self._pattern = None if form in UNITS_MS else form
+        self._clock_change = clock_change
         if self._pattern is not None:
             _check_pattern(self._pattern)
         try:
@@ -78,7 +75,7 @@ class TimeParser:
     def _whole_numbers(self, texts: list[str]) -> list[int] | None:
         if not "".join(texts).isdecimal() or max(map(len, texts)) > _MAX_DIGITS:
             return None
-        factor, divisor = _UNITS_MS[self._form or "ms"].as_integer_ratio()
+        factor, divisor = UNITS_MS[self._form or "ms"].as_integer_ratio()
         times = [int(text) * factor // divisor for text in texts]
         return times if self._is_likely(min(times)) and self._is_likely(max(times)) else None
 
@@ -88,7 +85,7 @@ class TimeParser:
             return None
         try:
             moments = list(map(datetime.fromisoformat, texts))
-            is_utc_implied = self._zone is None and moments[0].tzinfo is None
+            is_utc_implied = self._zone is UTC and moments[0].tzinfo is None
             epoch = _EPOCH.replace(tzinfo=None) if is_utc_implied else _EPOCH
             times = [(moment - epoch) // _MILLISECOND for moment in moments]
         except (ValueError, TypeError):  # the latter if only one side of the `-` has a zone
@@ -96,8 +93,6 @@ class TimeParser:
         # Without a hyphen after the year, as in 20260131, the text may count as a number.
         if {text[4] for text in texts} != {"-"} or min(times) < 0:
             return None
-        if is_utc_implied:
-            self._warn("zone", _NO_ZONE_WARNING)
         return times
 
     def _is_likely(self, time_ms: int) -> bool:
@@ -109,7 +104,7 @@ class TimeParser:
         if not text:
             raise ValueError("every row needs a time")
         if self._pattern is None and _NUMBER.fullmatch(text):
-            time_ms = int(Decimal(text) * _UNITS_MS[self._form or "ms"])
+            time_ms = int(Decimal(text) * UNITS_MS[self._form or "ms"])
             if not self._is_likely(time_ms):
                 if time_ms in _SPREADSHEET_DAYS:
                     day = _EPOCH + timedelta(days=time_ms - _SPREADSHEET_DAYS.start)
@@ -143,11 +138,13 @@ class TimeParser:
 
     def _with_zone(self, local: datetime) -> datetime:
         if self._zone is None:
-            self._warn("zone", _NO_ZONE_WARNING)
-            return local.replace(tzinfo=UTC)
-        moment = local.replace(tzinfo=self._zone)
-        if moment.utcoffset() != moment.replace(fold=1).utcoffset():
-            self._warn("fold", f"{local} is in a clock change, and gets the offset from before it")
+            raise ValueError("it has no zone, so give --timestamp-zone, such as UTC or Europe/Rome")
+        moment = local.replace(tzinfo=self._zone, fold=self._clock_change == "after")
+        if not self._clock_change and moment.utcoffset() != moment.replace(fold=1).utcoffset():
+            raise ValueError(
+                "a clock change repeats or skips that time, so choose its offset with "
+                "--clock-change before or after"
+            )
         return moment
 
 

@@ -19,7 +19,7 @@ from ringlog.client.errors import InvalidArgument, RecordTooLarge, reworded
 from ringlog.client.jobs.positions import Position
 from ringlog.services.files.blocks import Block, Rows
 from ringlog.services.files.folders import CsvHeader
-from ringlog.services.files.formats.input_formats import InputFormat
+from ringlog.services.files.formats.input_formats import CSV_FORMS, InputFormat
 from ringlog.services.files.formats.lines import chunks_of
 from ringlog.services.files.input_files import InputFiles, ignore
 from ringlog.services.files.jobs.snapshots import Snapshot
@@ -140,7 +140,7 @@ class Contents:
     def header(self, file: Snapshot, earlier: CsvHeader | None) -> CsvHeader | None:
         """Return a file's CSV header, or else the `earlier` one of its log."""
         with suppress(*UNREADABLE), self._opened(file, earlier) as (reader, stream):
-            if reader.form == "csv":
+            if reader.kind in CSV_FORMS:
                 reader.rows(stream, ignore)
                 return reader.csv_header if reader.csv_columns else earlier
         return earlier

@@ -19,7 +19,7 @@ def earlier_types(positions: Mapping[str, Position]) -> dict[str, str]:
             for name, text in texts_of(Path(state.name)).items():
                 if text is not None:
                     texts[name].add(text)
-    return {name: inferred_type(found) for name, found in texts.items()} | types
+    return {name: inferred_type(found, pads=True) for name, found in texts.items()} | types
 
 
 def type_warnings(files: list[InputFile]) -> list[str]:

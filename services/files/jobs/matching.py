@@ -231,8 +231,6 @@ class _Matching:
 
     def match_by_rows(self, changed: list[Task]) -> None:
         """Find rotations with any names: a file has lost its rows, and another begins with them."""
-        if self._rules.reuses_names and not self._rules.files_are:
-            return  # such files lose their rows every day
         live = set(self._logs.values())
         new = [task for task in changed if not task.part and task.file.name not in live]
         new.sort(key=_is_compressed)
@@ -293,10 +291,7 @@ class _Matching:
             logs[origins.get(base, base)].append(self._tasks[name])
         headers = {one.name: one.header for one in self._states.values() if not one.is_replaced}
         for base, log in logs.items():
-            others = [task for task in log if task.file.name != base]
-            is_log = self._rules.are_logs or base in origins.values()
-            is_log |= any(names.shows_rotation(task.file.name, base) for task in others)
-            if is_log and any(task.needs_reading and not task.start.rows for task in log):
+            if any(task.needs_reading and not task.start.rows for task in log):
                 header = headers.get(base)
                 for task in log:
                     header = task.header or self._contents.header(task.file, header)

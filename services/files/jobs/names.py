@@ -94,9 +94,3 @@ def oldest_first(modified_ns: Mapping[str, int], logs: Mapping[str, str]) -> lis
                 names.sort(key=modified_ns.__getitem__)
         ordered += names
     return ordered
-
-
-def is_listing(names: list[str]) -> bool:
-    """Return True for the order of a folder or a glob. Most locales ignore punctuation and case."""
-    letters = [re.sub(r"[\W_]", "", name).casefold() for name in names]
-    return names in (sorted(names), sorted(names, key=natural_order)) or letters == sorted(letters)

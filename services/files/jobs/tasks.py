@@ -2,35 +2,25 @@
 
 import dataclasses
 from collections.abc import Callable, Mapping
-from itertools import pairwise
 from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError, some_of
 from ringlog.client.jobs.positions import Position
 from ringlog.services.files.folders import CsvHeader
-from ringlog.services.files.jobs import names
 from ringlog.services.files.jobs.snapshots import Snapshot
 
 UPLOAD_HINT = "add --min-age, or upload under a name that begins with _ and rename the file"
-
-_SAME_TIME_S = 1
-"""Files that are copied together get their times in any order."""
 
 
 class Rules(NamedTuple):
     """What the command says about its files."""
 
-    files_are: str | None
+    files_are: str
     reuses_names: bool
     options: int
     """A checksum of how files are read."""
     min_age_s: float = 0
     """How long a delivery must be unchanged before it is sent."""
-
-    @property
-    def are_logs(self) -> bool:
-        """Whether the user has said that the files grow and rotate."""
-        return self.files_are in {"logs", "truncated-logs"}
 
     @property
     def replaces(self) -> bool:
@@ -71,37 +61,20 @@ class Plan:
     edited: list[Task] = dataclasses.field(default_factory=list)
     """The rewritten files that have been rotated too. Their positions must follow them."""
 
-    def to_send(self, rules: Rules, on_guess: Callable[[str], object]) -> list[Task]:
+    def to_send(self, report: Callable[[str], object]) -> list[Task]:
         """Return the tasks in the order of sending. A log's files only swap their places."""
         tasks = [one for one in self.tasks if not (one.original or one.is_rewritten or one.damage)]
         places = {task: place for place, task in enumerate(tasks) if task.needs_reading}
         for base, log in self.logs.items():
             by_age = [task for task in log if task in places and task.file.status.st_size]
-            if rules.are_logs:
-                by_age.sort(key=lambda task: task.file.name == base)
+            by_age.sort(key=lambda task: task.file.name == base)
             given = sorted(by_age, key=places.__getitem__)
-            if given == by_age:
-                continue
-            is_listed = names.is_listing([task.file.name for task in given])
-            if rules.are_logs or (is_listed and _is_rotation(by_age, base)):
-                on_guess(f"{paths_of(by_age)} are sent in this order, as the files of one log")
+            if given != by_age:
+                report(f"{paths_of(by_age)} are sent in this order, as the files of one log")
                 for old, new in zip(given, by_age, strict=True):
                     tasks[places[old]] = new
-            else:
-                on_guess(f"{paths_of(given)} are sent as given, but may be the files of one log")
         # Renames are stored first, so that a kill leaves no two positions with the same name.
         return sorted(tasks, key=lambda task: task.needs_reading)
-
-
-def _is_rotation(by_age: list[Task], base: str) -> bool:
-    """Return True if names and times agree on the order of the files that no run has begun."""
-    files = [task.file for task in by_age if not (task.is_rotated and task.start.rows)]
-    rotated = [file.name for file in files if file.name != base]
-    return (
-        all(file.name != base for file in files[:-1])
-        and (names.is_listing(rotated) or names.is_listing(rotated[::-1]))
-        and all(a.status.st_mtime < b.status.st_mtime + _SAME_TIME_S for a, b in pairwise(files))
-    )
 
 
 def paths_of(tasks: list[Task]) -> str:

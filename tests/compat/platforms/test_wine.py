@@ -90,12 +90,12 @@ print(status.st_size, status.st_mtime_ns, status.st_ino, status.st_ctime_ns)
     assert int(before[3]) < int(after[3])
 
 
-def test_a_job_warns_that_a_new_delivery_may_be_cut_off(wine, broker):
+def test_a_job_holds_back_a_row_that_may_be_cut_off(wine, broker):
     (wine.folder / "a.txt").write_text("one\ntw")
     os.utime(wine.folder / "a.txt", (time.time() + 600,) * 2)  # new, however slow the start
     words = ("produce", "t", "a.txt", "--job", "j", "--files-are", "deliveries")
     with wine.starting(RINGLOG, *words) as job:
-        assert b"may be cut off" in job.communicate()[1]
+        assert b"that row was not sent" in job.communicate()[1]
 
 
 def test_a_file_can_be_rotated_while_a_job_reads_it(wine):

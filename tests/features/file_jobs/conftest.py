@@ -30,7 +30,8 @@ class Target:
         return self.run("produce", self.topic, *words, code=code)
 
     def job(self, *words, code=0):
-        return self.produce(*words, "--job", "nightly", code=code)
+        """Run the job. Its files are logs, unless `words` say otherwise."""
+        return self.produce("--files-are=logs", *words, "--job", "nightly", code=code)
 
     def records(self, suffix=""):
         with Consumer(bootstrap_servers=self.address) as consumer:

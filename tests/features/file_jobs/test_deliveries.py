@@ -1,4 +1,4 @@
-"""A delivery is stored once when it is archived, and an upload gives no cut value in silence."""
+"""A delivery is stored once when it is archived, and an upload gives no cut value."""
 
 import bz2
 import gzip
@@ -159,16 +159,17 @@ def test_the_archive_of_an_interrupted_delivery_is_continued(target):
 
 @sees_writers
 @pytest.mark.parametrize("final_name", ["in/a", "in/b"])
-@pytest.mark.parametrize(("cut", "stored"), [(7, [1250, 12, 1250, 7]), (5, [1250, 1250, 7])])
-def test_an_upload_is_continued_and_a_cut_row_is_reported(target, cut, stored, final_name):
+@pytest.mark.parametrize(("cut", "code"), [(2, 1), (5, 0), (7, 1)])
+def test_an_upload_is_continued_and_a_cut_row_is_held_back(target, cut, code, final_name):
     text = b"1250\n1250\n7\n"
     with Path(append("in/a", "")).open("wb", buffering=0) as upload:
         upload.write(text[:cut])
-        assert ("may be cut off" in job(target, "--quiet")) == (12 in stored)
+        for _ in range(2):
+            assert ("that row was not sent" in job(target, "--quiet", code=code)) == bool(code)
         upload.write(text[cut:])
     Path("in/a").rename(final_name)
-    assert ("has grown" in job(target)) == (12 in stored)
-    assert target.values() == stored
+    job(target)
+    assert target.values() == [1250, 1250, 7]
 
 
 def test_an_upload_that_no_run_saw_is_reported_when_its_row_grows(target):
@@ -188,10 +189,10 @@ def test_an_upload_is_seen_although_its_process_is_hidden(target):
             socket.send_fds(one, [b"."], [upload.fileno()])  # open, but in no process
         os.utime("in/a", (0, 0))
         assert "left for a later run" in job(target, "--min-age=1h")
-        assert "may be cut off" in job(target)
+        assert "that row was not sent" in job(target, code=1)
     append("in/a", "50\n")
     job(target)
-    assert target.values() == [1, 12, 1250]
+    assert target.values() == [1, 1250]
 
 
 @sees_writers
@@ -200,26 +201,28 @@ def test_a_new_file_on_a_network_share_may_have_a_writer_elsewhere(target, monke
     mount = f"36 25 {os.major(device)}:{os.minor(device)} / /in rw shared:1 - nfs4 files:/in rw\n"
     monkeypatch.setattr(portable, "MOUNTS", Path(append("mounts", mount)))
     os.utime(write("in/a", "12"), (0, 2**32))  # stays recent however slow the test is
-    assert "may be cut off" in job(target)
+    assert "--complete-files" in job(target, code=1)
 
 
 @sees_writers
-def test_the_open_last_row_of_another_users_new_file_is_reported(target, monkeypatch):
+def test_the_open_last_row_of_another_users_new_file_is_held_back(target, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: Path().stat().st_uid + 1)
     write("in/whole", "1\n")
     os.utime(write("in/old", "2"), (0, 0))
     assert "warning" not in job(target)
     os.utime(write("in/new", "3"), (0, 2**32))  # stays recent however slow the test is
-    assert "may be cut off" in job(target)
+    assert "--complete-files" in job(target, code=1)
+    assert target.values() == [2, 1]
+    job(target, "--complete-files")
     assert target.values() == [2, 1, 3]
 
 
 @sees_writers
-def test_a_program_may_import_a_file_that_it_has_only_flushed(target):
+def test_a_last_row_without_a_line_ending_is_sent_once_its_file_is_closed(target):
     with Path(append("in/a", "")).open("wb", buffering=0) as stream:
         stream.write(b"1\n2")
-        job(target)
-        assert target.values() == [1, 2]
+        job(target, code=1)
+        assert target.values() == [1]
     job(target)
     write("in/a", "1\n2\n3\n")
     job(target)
@@ -249,8 +252,8 @@ def test_a_position_of_0_9_0_continues_an_upload(target):
         '{"version":1,"rows":2,"records":2,"checksum":1776384097,"is_done":true,"stamp":"4:0:0:0",'
         f'"file":{{"name":"a","inode":{inode},"was_open":true}}}}'
     )
-    target.produce(append("first", "1\n2\n"), "--job", "other")
+    target.produce(append("first", "1\n2\n"), "--job", "other", DELIVERIES)
     with BatchProducer(target.address) as producer:
         producer.send(f"{target.topic}.ringlog-jobs", stored, "nightly/a").result()
-    job(target)
+    job(target, "--format=bytes")
     assert target.values() == [1, 2, 3]

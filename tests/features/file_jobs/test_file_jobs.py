@@ -49,7 +49,7 @@ def test_files_are_recognized_in_another_place(target):
 
 @pytest.mark.parametrize("new", ["n\n1\n3\n", "n\n1\n", "n\n1\n20\n3\n", "m\n1\n2\n", ""])
 def test_a_rewritten_file_is_refused_until_it_is_forgotten(target, new):
-    options = (append("a b.csv", "n\n1\n2\n"), "--format", "csv")
+    options = (append("a b.csv", "n\n1\n2\n"), "--format", "csv-text")
     target.job(*options)
     Path("a b.csv").write_text(new)
     text = target.job(*options, code=2)
@@ -96,7 +96,7 @@ def test_a_night_of_bad_rows_fails_once_and_other_options_send_them(target):
 )
 def test_a_whole_csv_row_waits_for_an_hour(target, last, is_whole):
     def waiting():
-        summary = target.job("a.csv", "--format", "csv")
+        summary = target.job("a.csv", "--format", "csv-text")
         (part,) = json.loads(target.run("job", "describe", target.topic, "nightly", "--json"))
         assert ("waiting for a line ending: 1 row" in summary) == part["waiting"]
         return part["waiting"]
@@ -108,7 +108,7 @@ def test_a_whole_csv_row_waits_for_an_hour(target, last, is_whole):
     assert [one.value.decode() for one in target.records()] == ["1,2", *[last] * is_whole]
 
 
-@pytest.mark.parametrize("options", [(), ("--text",)])
+@pytest.mark.parametrize("options", [(), ("--format=bytes",)])
 def test_a_crlf_file_may_be_read_at_any_point_of_its_copy(target, options):
     for piece in ("{", "}", "\r", "\n", "{}", "\r\n{}\r", "\n"):
         target.job(append("a.jsonl", piece), *options)
@@ -209,7 +209,7 @@ def test_positions_of_format_1_are_read_and_checked_against_the_topic(target):
         target.run(*shlex.split(text.partition("run: ringlog ")[2]))
         assert "was replaced or has lost records" in target.job("a.log", code=3)
         producer.send_many(target.topic, ["1", "2"]).result()
-    target.job("a.log")
+    target.job("a.log", "--format=bytes")
     assert target.values() == [1, 2, 3]
 
 

@@ -36,20 +36,25 @@ def test_a_folder_gives_the_rows_that_pyarrow_reads(target, form, options):
 
 def test_json_lines_keep_their_text_and_their_own_fields(target):
     append("in/day=2024-03-04/zip=007/a.jsonl", '{"n": 1.10}\n{ }\n{"zip": 8}\n')
-    target.produce("in", "--timestamp-field", "day", "--column-type", "zip=string")
+    target.produce("in", "--timestamp-field", "day", "--timestamp-zone=UTC")
     assert [one.value for one in target.records()] == [
         b'{"n": 1.10,"day":"2024-03-04","zip":"007"}',
         b'{"day":"2024-03-04","zip":"007"}',
         b'{"zip": 8,"day":"2024-03-04"}',
     ]
     assert {one.timestamp for one in target.records()} == {1_709_510_400_000}
-    assert "add --column-type zip=string" in target.produce("in")
+    target.produce("in", "--column-type", "zip=int")
+    assert target.values()[3]["zip"] == 7
 
 
-def test_files_named_one_by_one_keep_their_records(target):
+def test_named_files_get_the_fields_of_their_paths_as_typed(target, monkeypatch):
     write()
-    assert "'month', 'country'" in target.produce(*Path("sales").glob("month=10/*/*"))
-    assert target.values() == [{"id": 3}]
+    target.produce(*sorted(Path("sales").glob("month=*/*/*")))
+    assert sorted(target.values(), key=lambda row: row["id"]) == ROWS
+    target.produce("sales/month=10", "--no-folder-fields")
+    monkeypatch.chdir("sales/month=10")
+    target.produce("country=7")
+    assert target.values()[3:] == [{"id": 3}, {"id": 3, "country": 7}]
 
 
 @pytest.mark.parametrize(
@@ -58,8 +63,8 @@ def test_files_named_one_by_one_keep_their_records(target):
         (["_SUCCESS"], [], "has no data files"),
         (["a.jsonl", "README.md"], [], "README.md is not named like"),
         (["a.jsonl", "_delta_log/0.json"], [], "Delta Lake"),
-        (["k=1/a.csv"], ["--format", "csv"], "add --csv-as-json"),
-        (["k=1/a.log"], [], "name the files one by one"),
+        (["k=1/a.csv"], ["--format", "csv-text"], "--no-folder-fields"),
+        (["k=1/a.log"], [], "--no-folder-fields"),
         (["k=%FF/a.jsonl"], [], "not UTF-8"),
         (["a.log"], ["--bad-rows", "in/bad"], "the next run would send it"),
     ],

@@ -26,7 +26,16 @@ def test_each_row_is_stored_once_and_each_key_in_order():
     with LocalCluster() as cluster, BatchProducer(cluster.address) as other:
         cluster.create_topic("t", partitions=3)
         command = [sys.executable, "-m", "ringlog", "produce", "t", "in", "-b", cluster.address]
-        command += ["--job", "j", "--key-field", "key", "--bad-rows", "bad"]
+        command += [
+            "--job",
+            "j",
+            "--files-are=logs",
+            "--format=jsonl",
+            "--key-field",
+            "key",
+            "--bad-rows",
+            "bad",
+        ]
         for turn in range(KILLS):
             numbers = range(turn * ROWS, (turn + 1) * ROWS)
             lines = "".join(f'{{"key": {n % 50}, "n": {n}}}\n' for n in numbers)

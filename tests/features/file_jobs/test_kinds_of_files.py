@@ -1,4 +1,4 @@
-"""`--files-are` says what a job's files are. Without it, the job says what it guesses."""
+"""`--files-are` says what a job's files are."""
 
 import gzip
 import os
@@ -27,13 +27,13 @@ def test_each_delivery_is_sent_whole_and_once(target):
     for text in ("n\n1", "n\n1", "n\n1\n2"):
         write("in/due.csv", text)
         for _ in range(2):
-            assert "warning" not in target.job("in", "--format=csv", DELIVERIES)
+            assert "warning" not in target.job("in", "--format=csv-text", DELIVERIES)
     shutil.copytree("in", "moved")
-    target.job("moved", "--format=csv", DELIVERIES)
+    target.job("moved", "--format=csv-text", DELIVERIES)
     move("moved/due.csv", "moved/done/monday.csv")
-    target.job("moved", "--format=csv", DELIVERIES)
+    target.job("moved", "--format=csv-text", DELIVERIES)
     subprocess.run(["gzip", "moved/done/monday.csv"], check=True)
-    target.job("moved", "--format=csv", DELIVERIES)
+    target.job("moved", "--format=csv-text", DELIVERIES)
     assert target.values() == [1, 1, 1, 2]
 
 
@@ -53,29 +53,25 @@ def test_the_option_needs_a_job(target):
     assert "needs --job" in target.produce(write("a", "1\n"), LOGS, code=2)
 
 
-@pytest.mark.parametrize("options", [(), ("--reused-names",), (LOGS,)])
-def test_rows_that_are_skipped_on_a_guess_are_reported(target, options):
-    target.job(write("due", "1\n"), *options)
-    text = target.job(write("due", "1\n2\n"), "--quiet", *options)
-    assert ("--files-are deliveries" in text) == (LOGS not in options)
-    assert not target.job("due", "--quiet", *options)
-    assert target.values() == [1, 2]
+@pytest.mark.parametrize("options", [(), ("--reused-names",)])
+def test_a_job_needs_the_option(target, options):
+    assert "needs --files-are" in target.produce(write("a", "1\n"), "--job=j", *options, code=2)
+    assert not target.records()
 
 
 @pytest.mark.parametrize(
     ("hours", "options", "order"),
     [
-        ({"a": 3, "a.1": 2, "a.2": 1}, (), [1, 2, 3]),
-        ({"a": 1, "a.1": 2, "a.2": 3}, (), [1, 2, 3]),  # as wget numbers its downloads
+        ({"a": 3, "a.1": 2, "a.2": 1}, (LOGS,), [1, 2, 3]),
         ({"a": 1, "a.1": 2, "a.2": 3}, (LOGS,), [3, 2, 1]),
-        ({"a.jsonl": 3, "a-1.jsonl": 1, "a-2.jsonl": 2}, (), [3, 1, 2]),
+        ({"a.jsonl": 3, "a-1.jsonl": 1, "a-2.jsonl": 2}, (LOGS,), [1, 2, 3]),
         ({"a": 3, "a.1": 2, "a.2": 1}, (DELIVERIES,), [3, 2, 1]),
     ],
 )
 def test_the_order_of_the_files(target, hours, options, order):
     for name, hour in hours.items():
         os.utime(append(name, f"{hour}\n"), (0, hour * 3600))
-    assert ("--files-are" in target.job(*hours, "--quiet", *options)) == (not options)
+    assert not target.job(*hours, "--quiet", *options)
     assert target.values() == order
 
 
@@ -122,10 +118,9 @@ def test_a_new_header_replaces_that_of_the_log(target):
     assert target.values() == [{"a": "1", "b": "2"}, {"a": "3", "c": "4"}, {"a": "x", "c": "y"}]
 
 
-@pytest.mark.parametrize("option", ["--reused-names", DELIVERIES])
-def test_each_delivery_has_its_own_header(target, option):
+def test_each_delivery_has_its_own_header(target):
     for text in ("a\n1\n", "b\n2\n"):
-        target.job(write("v.csv", text), *CSV, option)
+        target.job(write("v.csv", text), *CSV, DELIVERIES)
     assert target.values() == [{"a": "1"}, {"b": "2"}]
 
 

@@ -19,6 +19,7 @@ from tests.features.file_jobs.test_rotation import LOG
 from tests.fixtures.seeds import seeds
 from tests.fixtures.software import needs
 
+OPTIONS = ("--files-are=logs", "--format=bytes")
 MODES = (
     "create",
     "create,compress",
@@ -54,7 +55,7 @@ class Nights:
             self._found.update(data.lstrip(b"\0").splitlines())
         if self._rng.random() < 0.3:
             self._run_until_commit(self._rng.randint(1, 4))
-        self._target.job("in")
+        self._target.job("in", *OPTIONS)
 
     def _run_until_commit(self, last):
         numbers = itertools.count(1)
@@ -69,7 +70,9 @@ class Nights:
             patch.setattr("ringlog.client.jobs.writer.COMMIT_INTERVAL_MS", 0)
             patch.setattr(JobWriter, "_send", interrupted)
             target = self._target
-            code = main(["produce", target.topic, "in", "--job=nightly", "-b", target.address])
+            code = main(
+                ["produce", target.topic, "in", *OPTIONS, "--job=nightly", "-b", target.address]
+            )
         assert code in {0, 130}
 
     def check(self):
@@ -178,15 +181,3 @@ def test_files_of_a_given_kind_are_sent_exactly(target, kind, seed):
         assert "warning" not in target.job(*arguments, "--files-are", kind)
         expected += lines
     assert target.values() == expected
-
-
-@seeds(0, 1, 2)
-@pytest.mark.parametrize("kind", ["deliveries", "logs"])
-def test_a_wrong_guess_is_never_silent(target, capfd, kind, seed):
-    for arguments, lines in getattr(histories, kind)(random.Random(seed)):
-        before = target.values()
-        code = main(["produce", target.topic, *arguments, "--job=j", "-b", target.address])
-        text = capfd.readouterr().err
-        assert target.values() == before + lines or "--files-are" in text
-        if code:
-            break

@@ -12,7 +12,7 @@ import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.client.jobs.writer import JobWriter
-from ringlog.services.files.folders import named_file
+from ringlog.services.files.folders import InputFile
 from ringlog.services.files.jobs.snapshots import snapshot_of
 from tests.features.file_jobs.conftest import append
 
@@ -61,10 +61,10 @@ def test_a_new_file_may_repeat_the_rows_of_an_earlier_one(target, name, is_delet
 
 
 def test_a_csv_header_is_no_match(target):
-    target.job(Path(append("in/a.csv", "n\n")).parent, "--format", "csv")
+    target.job(Path(append("in/a.csv", "n\n")).parent, "--format", "csv-text")
     append("in/a.csv.1", "n\n1\n")
     append("in/a.csv", "2\n")
-    assert "continues" not in target.job("in", "--format", "csv")
+    assert "continues" not in target.job("in", "--format", "csv-text")
     assert target.values() == [1, 2]
 
 
@@ -86,7 +86,7 @@ def test_a_run_in_the_middle_of_a_compression(target):
     assert target.values() == [1, 2]
 
 
-@pytest.mark.parametrize("options", [(), ("--text",)])
+@pytest.mark.parametrize("options", [(), ("--format=bytes",)])
 def test_a_log_that_is_truncated_while_it_is_read(target, monkeypatch, options):
     add = JobWriter.add
 
@@ -115,9 +115,9 @@ def test_a_line_that_is_finished_after_the_rotation_is_sent_whole(target):
 
 
 def test_other_options_do_not_make_a_rotated_log_new(target):
-    target.job(append(LOG, "1\r\n2\r\n").parent)
+    target.job(append(LOG, "1\n2\n").parent)
     move(LOG, "in/app.log.1.gz")
-    target.job(append(LOG, "3\r\n").parent, "--text", code=2)
+    target.job(append(LOG, "3\n").parent, "--encoding=utf-16-le", code=2)
     target.job("in")
     assert target.values() == [1, 2, 3]
 
@@ -155,11 +155,11 @@ def test_unchanged_and_renamed_files_are_not_read(target, monkeypatch):
 )
 def test_stored_positions_continue_through_a_rotation(target, part, more):
     stored = f'{{"version":1,"rows":2,"records":2,"checksum":1776384097,{more}}}'
-    target.produce(append(LOG, "1\n2\n"), "--job", "other")
+    target.produce(append(LOG, "1\n2\n"), "--job", "other", "--files-are=logs")
     with BatchProducer(target.address) as producer:
         producer.send(f"{target.topic}.ringlog-jobs", stored, f"nightly/{part}").result()
     move(append(LOG, "3\n"), "in/app.log.1.gz")
-    target.job(append(LOG, "4\n").parent)
+    target.job(append(LOG, "4\n").parent, "--format=bytes")
     assert target.values() == [1, 2, 3, 4]
 
 
@@ -168,7 +168,7 @@ def test_a_position_of_0_8_0_has_the_header_of_its_log(target):
         '{"version":1,"rows":1,"records":1,"checksum":2680731582,"is_done":true,"stamp":"",'
         '"file":{"name":"v.csv","header":[";",["a","b"]]}}'
     )
-    target.produce(append("first", "0\n"), "--job", "other")
+    target.produce(append("first", "0\n"), "--job", "other", "--files-are=logs")
     with BatchProducer(target.address) as producer:
         producer.send(f"{target.topic}.ringlog-jobs", stored, "nightly/v.csv").result()
     target.job(append("v.csv", "1;2\n3;4\n"), "--format=csv", "--csv-as-json")
@@ -179,7 +179,7 @@ def test_files_that_were_written_together_are_not_the_same(target):
     names = [append(name, "1\n") for name in ("north", "south")]
     for name in names:
         os.utime(name, ns=(0, Path("south").stat().st_mtime_ns))
-        if not snapshot_of(named_file(name)).born_ns:
+        if not snapshot_of(InputFile(name, name, {})).born_ns:
             pytest.skip("the file system keeps no time of creation")
         target.job(name)
     assert target.values() == [1, 1]

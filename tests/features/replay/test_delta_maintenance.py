@@ -125,7 +125,7 @@ def test_offsets_that_a_checkpoint_drops_are_found_in_the_log(site):
     assert night(site, 2) == [0, 2]
 
 
-def test_a_tombstone_that_was_removed_unexported_is_reported(site):
+def test_a_tombstone_that_was_removed_unexported_stops_the_export(site):
     def is_purged():
         site.admin.compact_topic("t")
         return len(list(site.consumer().replay("t"))) == 1
@@ -136,9 +136,10 @@ def test_a_tombstone_that_was_removed_unexported_is_reported(site):
     site.send([None], key="a")
     send(site, [1], key="b")
     until(is_purged)
-    for warns in (True, False):
-        export(site)
-        assert ("removed tombstones of t-0" in site.err) == warns
+    assert len(export(site, code=3)) == 1
+    assert "removed tombstones of t-0" in site.err
+    export(site, "--accept", "expired")
+    assert len(export(site)) == 2
 
 
 def test_an_append_only_table_is_not_rewritten(site, monkeypatch):

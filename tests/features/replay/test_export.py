@@ -113,13 +113,15 @@ def test_records_without_fields_still_give_a_readable_file(site):
 
 
 def test_bad_arguments_are_refused_by_name(site):
+    site.export("a.csv", code=3)
+    assert "does not exist" in site.err
+    site.admin.create_topic("t")
     for words, code, text in (
         (["a.xlsx"], 2, "end its name in .parquet, .csv"),
         (["a.csv", "--since=-1h", "--until=-2h"], 2, "swap"),
         (["a.csv", "--schema", __file__], 2, "only to Parquet"),
         (["a.parquet", "--schema", __file__], 2, "name a Parquet file"),
         (["missing/a.csv"], 1, "its folder exists"),
-        (["a.csv"], 3, "does not exist"),
     ):
         site.export(*words, code=code)
         assert text in site.err

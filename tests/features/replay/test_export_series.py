@@ -40,14 +40,15 @@ def test_produce_reads_back_what_export_writes(site, name, layout):
             time_ms = TIME_MS + rng.randrange(2_000)
             producer.send("t", value, rng.choice(any_bytes), headers, timestamp_ms=time_ms)
     path = site.export(name, layout)
-    site.run("produce", "copy", path, "--format", "export")
+    site.run("produce", "copy", path, *([] if others else ["--format", "export"]))
     reader = site.consumer(value_deserializer=None if layout == "--raw" else "json")
     for old, new in zip(reader.replay("t"), reader.replay("copy"), strict=True):
         assert new.value == old.value
         if others:
             assert (new.key, new.timestamp, new.headers) == (old.key, old.timestamp, old.headers)
-    site.run("produce", "copy", path)
-    assert ("--format export" in site.err) == bool(others)
+    if others:
+        site.run("produce", "copy", path, "--key-field", "id", code=2)
+        assert "have their own keys" in site.err
 
 
 def test_an_edited_export_is_refused_rather_than_misread(site):
@@ -83,21 +84,80 @@ def test_files_in_one_folder_fit_together_or_the_difference_is_named(site, suffi
     second = site.export(f"2.{suffix}", "--schema", first)
     assert "warning" not in site.err
     site.export(f"3.{suffix}", "--metadata")
-    assert all(word in site.err for word in ("'tip'", "--schema", "--format delta"))
+    assert all(word in site.err for word in ("'tip'", "--schema"))
     if suffix == "parquet":
-        assert "'amount' is double here and int64 there" in site.err
+        assert parquet.read_table(site.folder / "3.parquet")["amount"].type == pa.int64()
         assert parquet.read_table(second)["_key"].to_pylist() == [b"k", b"k"]
 
 
 @pytest.mark.parametrize("suffix", ["parquet", "csv"])
-def test_a_schema_that_cannot_mark_tombstones_causes_a_warning(site, suffix):
+def test_a_schema_that_cannot_mark_tombstones_is_refused(site, suffix):
     site.send([{"amount": 20}], key="k")
     first = site.export(f"1.{suffix}", "--metadata")
     site.send([None], key="k")
-    site.export(f"2.{suffix}", "--schema", first)
+    assert not site.export(f"2.{suffix}", "--schema", first, code=2).exists()
     assert "the range has tombstones" in site.err
     site.export(f"4.{suffix}", "--schema", site.export(f"3.{suffix}", "--metadata"))
     assert "the range has tombstones" not in site.err
+
+
+def export_days(site, *days, code=0):
+    """Export each list of values to a file of its own. `code` is that of the last export."""
+    for number, values in enumerate(days):
+        time_ms = TIME_MS + number
+        site.send(values, [time_ms] * len(values))
+        span = ("--since", time_ms, "--until", time_ms + 1, "--skip-bad")
+        path = site.export(f"{number}.parquet", *span, code=code * (values is days[-1]))
+    return path
+
+
+def test_a_parquet_file_takes_the_columns_of_the_earlier_ones(site):
+    first = [{"amount": 1.5, "note": "a", "to": {"zip": "007", "weight": 0.5}}]
+    last = export_days(site, first, [{"to": {"weight": 2}, "amount": 20}])
+    assert "warning" not in site.err
+    assert parquet.read_schema(last) == parquet.read_schema(site.folder / "0.parquet")
+    assert parquet.read_table(last).to_pylist() == [
+        {"amount": 20, "note": None, "to": {"zip": None, "weight": 2}}
+    ]
+    assert parquet.read_schema(site.export("few.parquet", "--fields=amount")).names == ["amount"]
+
+
+@pytest.mark.parametrize(
+    ("first", "later"), [(b"20", b"1.25"), (b"1.5", b"0.12345678901234567891"), (b'"a"', b"7")]
+)
+def test_a_value_that_does_not_fit_the_earlier_files_is_refused(site, first, later):
+    days = ([b'{"amount":%b}' % one] for one in (first, later))
+    assert not export_days(site, *days, code=2).exists()
+    assert "field 'amount' does not fit" in site.err
+
+
+def test_text_among_numbers_gets_quotes_only_if_it_could_be_misread(site):
+    rows = [{"size": one} for one in (42, "XL", "42", True, "", None)]
+    site.send(rows)
+    path = site.export("a.parquet")
+    assert parquet.read_table(path)["size"].to_pylist() == ["42", "XL", '"42"', "true", "", None]
+    site.run("produce", "t", path)
+    assert [json.loads(one.value) for one in site.consumer().replay("t")] == rows * 2
+
+
+def test_a_lone_minus_is_no_formula(site):
+    site.send([{"a": "-", "b": "-A1"}])
+    assert site.export("a.csv").read_text().splitlines()[1] == '"-","\'-A1"'
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv", "jsonl"])
+def test_the_export_of_a_compacted_topic_has_its_keys_and_deletions(site, suffix):
+    site.admin.create_topic("t", config={"cleanup.policy": "compact"})
+    site.admin.create_topic("copy")
+    site.send([{"n": 1}], key="k")
+    site.export(f"1.{suffix}")
+    site.send([None], key="k")
+    path = site.export(f"2.{suffix}")
+    assert "warning" not in site.err
+    site.run("produce", "copy", path)
+    copies = [(one.key, one.value) for one in site.consumer().replay("copy")]
+    assert copies == [(b"k", b'{"n":1}'), (b"k", None)]
+    assert "_key" not in site.run("export", "t", "-", "--no-metadata")
 
 
 def test_a_time_column_takes_milliseconds_and_no_other_unit(site):

@@ -238,7 +238,14 @@ def test_other_deletions_ask_too(prod, shop, broker, tmp_path):
     (tmp_path / "lines").write_text("a\n")
     assert (
         ringlog(
-            "produce", "orders", tmp_path / "lines", "--job", "j", "-b", broker.address
+            "produce",
+            "orders",
+            tmp_path / "lines",
+            "--job",
+            "j",
+            "--files-are=logs",
+            "-b",
+            broker.address,
         ).returncode
         == 0
     )

@@ -60,7 +60,15 @@ def test_a_pasted_reset_rewinds_the_named_cluster(
         production.produce("orders", "one")
         admin.reset_group("billing", "orders", "latest", create=True)
         monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", production.address)
-        consume = ("consume", "orders", "--group", "billing", "--from-beginning", "--until-end")
+        consume = (
+            "consume",
+            "orders",
+            "--group",
+            "billing",
+            "--ack",
+            "--from-beginning",
+            "--until-end",
+        )
         refusal = piped(*consume, option, broker.address if option == "-b" else "staging").err
         assert piped(*shlex.split(re.search(r"run: ringlog (.*)", refusal)[1])).code == 0
         assert admin.describe_group("billing").lag == 0

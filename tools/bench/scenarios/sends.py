@@ -37,7 +37,7 @@ from ringlog.tools.bench.workdir import working_directory
 PARTITIONS = 6
 
 _DISTINCT_ROWS = 20_000
-_IMPORTS = {"produce --job": ["--job", "bench"], "produce": []}
+_IMPORTS = {"produce --job": ["--job", "bench", "--files-are", "deliveries"], "produce": []}
 
 _Rows = Sequence[tuple[Any, Any, Any]]
 _Way = Callable[[str], float]
@@ -173,14 +173,14 @@ def _write_files(folder: Path, events: list[dict[str, object]]) -> dict[str, lis
         writer = csv.DictWriter(stream, list(events[0]))
         writer.writeheader()
         writer.writerows(events)
-    options = {"jsonl": [], "csv": ["--format", "csv", "--csv-as-json"]}
+    forms = ["jsonl", "csv"]
     if importlib.util.find_spec("pyarrow"):
         import pyarrow as pa
         from pyarrow import parquet
 
         parquet.write_table(pa.Table.from_pylist(events), folder / "events.parquet")
-        options["parquet"] = []
-    return {form: [str(folder / f"events.{form}"), *more] for form, more in options.items()}
+        forms.append("parquet")
+    return {form: [str(folder / f"events.{form}")] for form in forms}
 
 
 def _command_rate(address: str, arguments: list[str], records: int) -> float:

@@ -43,7 +43,7 @@ from ringlog.tools.cli.options import (
     time_ms,
 )
 from ringlog.tools.cli.output import bar, check_stdout_reader, say
-from ringlog.tools.cli.records.consume_group import read_as_member
+from ringlog.tools.cli.records.consume_group import check_output, committed_offsets, read_as_member
 from ringlog.tools.cli.records.leaders import end_offset_error, topic_with_leaders
 from ringlog.tools.cli.records.output_formats import (
     FormatRecord,
@@ -109,12 +109,12 @@ class _Range:
         if self.offset is not None:
             return "none"  # an explicit offset that is out of range must fail instead
         is_plain = (self.since, self.last, self.until) == (None, None, None)
-        return "latest" if is_plain and not self.from_beginning else "earliest"
+        return "latest" if is_plain and not (self.from_beginning or self.until_end) else "earliest"
 
     @property
     def waits_for_new_records(self) -> bool:
         """True if no option sets a start or an end, so that existing records are not shown."""
-        return self.offset_reset == "latest" and not self.until_end
+        return self.offset_reset == "latest"
 
     @cached_property
     def filter(self) -> RecordFilter:
@@ -138,6 +138,16 @@ class _Range:
 @click.argument("topic")
 @click.argument("more_topics", nargs=-1)
 @click.option("--group", "group_id", metavar="ID", help="Consume as a member of this group.")
+@click.option(
+    "--ack",
+    is_flag=True,
+    help="With --group: acknowledge what is written to a pipe, even if its reader never reads it.",
+)
+@click.option(
+    "--peek",
+    is_flag=True,
+    help="With --group: read from its committed offsets, without joining it or acknowledging.",
+)
 @click.option(
     "--from-beginning", is_flag=True, help="Start at the earliest offset instead of the end."
 )
@@ -180,7 +190,12 @@ class _Range:
     metavar="N",
     help="Start with the N newest records of all partitions together.",
 )
-@click.option("--until-end", is_flag=True, help="Exit after the records that existed at the start.")
+@click.option(
+    "--until-end",
+    is_flag=True,
+    help="Exit after the records that existed at the start. Starts at the beginning unless another "
+    "option sets the start.",
+)
 @click.option("--max-records", type=click.IntRange(min=1), help="Exit after this many records.")
 @click.option("--print-key", is_flag=True, help="Print the key before each value.")
 @click.option("--key-separator", default=":", show_default=True, help="Text between key and value.")
@@ -213,6 +228,8 @@ def command(  # noqa: PLR0913  one parameter per option
     topic: str,
     more_topics: tuple[str, ...],
     group_id: str | None,
+    ack: bool,
+    peek: bool,
     max_records: int | None,
     key_separator: str,
     delimiter: str,
@@ -231,23 +248,30 @@ def command(  # noqa: PLR0913  one parameter per option
 
     With --group, it reads its assigned partitions from the group's committed offsets (a new group
     starts at the beginning) and acknowledges each record after writing it. A slow reader never
-    causes a record to fail. Records written to a pipe are acknowledged even if they are never read,
-    so use --max-records 3 instead of `| head -3`.
+    causes a record to fail. Nothing shows what the reader of a pipe has processed, so a pipe needs
+    --ack or --peek.
 
     With --group and --until-end, it keeps consuming until the whole group has processed the records
     that existed at the start. A new group on a dead-letter topic gets no dead-letter topic itself.
 
-    Example: ringlog consume orders --from-beginning --until-end > orders.log
+    Example: ringlog consume orders --until-end > orders.log
     """
     topics, span = list(dict.fromkeys([topic, *more_topics])), _Range(**bounds)
     span.check(topics, group_id)
+    _reject_together(ack=ack, peek=peek)
+    _reject_together(peek=peek, from_beginning=span.from_beginning)
+    check_output(group_id, ack=ack, peek=peek)
     write = _writer(form, template, delimiter, key_separator if print_key else None)
     if null_marker is not None:
         _reject_together(null_marker=null_marker, format=form == "json")
         write = with_null_marker(write, null_marker)
     if schema_registry is not None:
         write = with_schemas(write, schema_registry)
-    if group_id is not None:
+    if group_id is not None and peek:
+        starts = committed_offsets(topics, group_id, bootstrap_servers)
+        span = dataclasses.replace(span, from_beginning=True)
+        _read_without_group(topics, span, write, max_records, bootstrap_servers, starts)
+    elif group_id is not None:
         read_as_member(
             topics,
             group_id,
@@ -258,7 +282,7 @@ def command(  # noqa: PLR0913  one parameter per option
             until_end=span.until_end,
         )
     else:
-        _read_without_group(topics, span, write, max_records, bootstrap_servers)
+        _read_without_group(topics, span, write, max_records, bootstrap_servers, {})
     return Exit.DONE
 
 
@@ -292,6 +316,7 @@ def _read_without_group(
     write: FormatRecord,
     max_records: int | None,
     bootstrap_servers: str | None,
+    starts: dict[TopicPartition, int],
 ) -> None:
     with Consumer(
         bootstrap_servers=bootstrap_servers,
@@ -300,6 +325,8 @@ def _read_without_group(
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
         _assign_partitions(consumer, topics, span)
+        for partition, offset in starts.items():
+            consumer.seek(*partition, offset)
         if span.since is not None:
             _check_start(consumer, span.filter, bootstrap_servers)
             consumer.seek_to_timestamp(span.since)
@@ -310,8 +337,6 @@ def _read_without_group(
             lambda: _progress_token(consumer, formatter), lambda: _stall_reason(consumer)
         ):
             _copy(consumer, formatter.write, max_records, bootstrap_servers, span)
-    if span.offset_reset == "latest" and span.until_end and not formatter.count:
-        say("no records read: reading started at the end; use --from-beginning for older records")
 
 
 def _assign_partitions(consumer: Consumer, topics: Sequence[str], span: _Range) -> None:

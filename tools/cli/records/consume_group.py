@@ -1,12 +1,14 @@
 """`ringlog consume --group`: write records to standard output as a member of a consumer group.
 
-- A record is acknowledged only after it has been written, which includes being written to a pipe's
+- A record is acknowledged only after it has been written. With `--ack`, that includes a pipe's
   buffer. If the reader exits early, the unwritten records are redelivered to the group later.
 - `--until-end` runs until the whole group has processed every record that existed at the start,
   including records that are waiting for a retry.
 - Slow, blocked or failed output never counts as a failed attempt of a record.
 """
 
+import os
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -32,6 +34,39 @@ POLL_S = 0.25
 POLL_RECORDS = 500
 CHUNK_BYTES = 4_096
 """Largest write that is atomic on a pipe, so a written record's ack never waits for later ones."""
+
+
+def check_output(group_id: str | None, *, ack: bool, peek: bool) -> None:
+    """Raise InvalidArgument if records could be acknowledged that nobody has read."""
+    if group_id is None and (ack or peek):
+        raise InvalidArgument("--ack and --peek need --group", hint="add that option")
+    if group_id is not None and not (ack or peek) and _writes_to_pipe():
+        raise InvalidArgument(
+            "with --group, records written to a pipe would be acknowledged even if its reader, "
+            "such as head, never processes them",
+            hint="add --peek to look without acknowledging, or --ack if the reader takes them all",
+        )
+
+
+def _writes_to_pipe() -> bool:
+    try:
+        mode = os.fstat(sys.stdout.fileno()).st_mode
+    except (OSError, ValueError):  # a program has replaced it with an object of its own
+        return False
+    return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
+
+
+def committed_offsets(
+    topics: Sequence[str], group_id: str, bootstrap_servers: str | None
+) -> dict[TopicPartition, int]:
+    """Return where a group would go on. It has no entry for a partition that it has not begun."""
+    with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
+        return {
+            TopicPartition(topic, row.partition): row.committed
+            for topic in topics
+            for row in _progress(admin, group_id, topic)
+            if row.committed >= 0
+        }
 
 
 def read_as_member(

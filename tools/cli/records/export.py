@@ -59,7 +59,7 @@ class _Options(NamedTuple):
     until: int | None
     require_complete: bool
     fields: tuple[str, ...]
-    metadata: bool
+    metadata: bool | None
     raw: bool
     schema: Path | None
     skip_bad: bool
@@ -105,7 +105,10 @@ class _Options(NamedTuple):
     help="Write only these fields. `a.b` names a nested one. Repeatable.",
 )
 @click.option(
-    "--metadata", is_flag=True, help="Add _partition, _offset, _timestamp, _key and _headers."
+    "--metadata/--no-metadata",
+    default=None,
+    help="Add _partition, _offset, _timestamp, _key and _headers, and mark tombstones. Default: "
+    "on for a compacted topic.",
 )
 @click.option("--raw", is_flag=True, help="Write the metadata and each value as it is, unparsed.")
 @click.option(
@@ -223,14 +226,31 @@ def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser
         include_redriven=options.include_redriven,
         require_complete=options.require_complete,
     )
-    layout = Layout(options.metadata, options.raw, options.schema, options.keep_formulas)
     with opened(options.place, overwrite=options.overwrite) as out:
+        layout = _layout(options)
         export = Export(consumer, replay, parser, layout, say, partial(_progress, replay))
         count = WRITERS[form](export, out)
-    is_file = options.place != STANDARD_OUTPUT
-    if is_file and (warning := folder_warning(Path(options.place), form, options.topic)):
+    if layout.path and (warning := folder_warning(layout.path, form, options.topic)):
         say(f"warning: {warning}")
     return count
+
+
+def _layout(options: _Options) -> Layout:
+    # Without its key and a mark, a tombstone would not show what it deletes.
+    marks_deletions = False
+    if options.metadata is not False and not options.raw:
+        with open_admin(options.bootstrap_servers) as admin:
+            policy = admin.describe_topic(options.topic).config["cleanup.policy"]
+        marks_deletions = "compact" in policy
+    return Layout(
+        metadata=options.metadata or marks_deletions,
+        raw=options.raw,
+        schema=options.schema,
+        keep_formulas=options.keep_formulas,
+        marks_deletions=marks_deletions,
+        selects_fields=bool(options.fields),
+        path=None if options.place == STANDARD_OUTPUT else Path(options.place),
+    )
 
 
 @contextmanager

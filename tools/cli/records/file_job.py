@@ -9,8 +9,8 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from ringlog.client.errors import InvalidArgument, RinglogError, reworded, some_of
-from ringlog.client.jobs.positions import FileState, file_state
+from ringlog.client.errors import ClientError, InvalidArgument, RinglogError, reworded, some_of
+from ringlog.client.jobs.positions import FileState, JobFormat, file_state
 from ringlog.client.jobs.writer import STEP_BYTES, JobWriter, Step
 from ringlog.services.files.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
 from ringlog.services.files.blocks import Block, with_headers
@@ -21,7 +21,7 @@ from ringlog.services.files.jobs.contents import UNREADABLE, Contents, Resumed, 
 from ringlog.services.files.jobs.field_types import earlier_types, type_warnings
 from ringlog.services.files.jobs.matching import match
 from ringlog.services.files.jobs.snapshots import FileChanged, snapshot_of
-from ringlog.services.files.jobs.tasks import UPLOAD_HINT, Rules, Task, paths_of
+from ringlog.services.files.jobs.tasks import Rules, Task, paths_of
 from ringlog.services.files.jobs.uploads import Uploads, age_s
 from ringlog.tools.cli.output import counted, say
 from ringlog.tools.cli.records.tombstones import warn_about_tombstones
@@ -42,11 +42,15 @@ class FileJob:
     headers: tuple[tuple[str, bytes], ...]
     partition: int | None
     rules: Rules
+    format: JobFormat
+    are_files_complete: bool
     report: Callable[[str], object]
     waiting: int = 0
     """The number of last rows that were held back."""
     _uploads: Uploads = dataclasses.field(default_factory=Uploads)
     _has_sent_tombstone: bool = False
+    _cut_off: list[str] = dataclasses.field(default_factory=list)
+    """The deliveries whose last rows were held back."""
     _lost: list[str] = dataclasses.field(default_factory=list)
 
     def run(self, on_read: Callable[[int], object]) -> None:
@@ -60,6 +64,7 @@ class FileJob:
 
     def _run_once(self, on_read: Callable[[int], object]) -> None:
         self.waiting = 0
+        self._cut_off = []
         files = self.inputs.find_files(earlier_types(self.writer.positions))
         contents = Contents(self.inputs)
         snapshots = list(map(snapshot_of, files))
@@ -67,7 +72,7 @@ class FileJob:
         self._uploads = Uploads()
         plan.tasks = self._without_young(plan.tasks)
         copies = [task for task in plan.tasks if task.original and not task.is_rewritten]
-        others = plan.to_send(self.rules, self._report_guess)
+        others = plan.to_send(self.report)
         pending = [one.file.file._replace(header=one.header) for one in others if one.needs_reading]
         self.inputs.check_starts(pending, allows_damage=True)
         for warning in [*type_warnings(pending), *plan.warnings]:
@@ -111,19 +116,13 @@ class FileJob:
         left = set(young)
         return [task for task in tasks if task not in left and task.original not in left]
 
-    def _report_guess(self, text: str) -> None:
-        if self.rules.files_are:
-            self.report(text)
-        else:
-            say(f"warning: {text}; to choose, add --files-are logs or --files-are deliveries")
-
     def _warn_of_skips(self, tasks: list[Task]) -> None:
-        rows = counted(sum(task.start.rows for task in tasks), "row")
-        text = f"skipping {rows} at the start of {paths_of(tasks)} as already sent"
         if tasks and self.rules.files_are == "deliveries":
-            say(f"warning: {text}: an unfinished delivery has changed, and counts as corrected")
-        elif tasks and not self.rules.files_are:
-            self._report_guess(f"{text}, which is wrong for a new delivery")
+            rows = counted(sum(task.start.rows for task in tasks), "row")
+            say(
+                f"warning: skipping {rows} at the start of {paths_of(tasks)} as already sent: an "
+                "unfinished delivery has changed, and counts as corrected"
+            )
 
     def _mark_replaced(self, part: str) -> None:
         positions = self.writer.positions
@@ -146,6 +145,7 @@ class FileJob:
             inode=file.status.st_ino,
             born_ns=file.born_ns,
             modified_ns=file.status.st_mtime_ns,
+            format=self.format,
             header=task.header,
             was_open=self._is_uploading(task),
             is_replaced=False,
@@ -197,8 +197,13 @@ class FileJob:
                 yield Step(task.part, replace(task.start, stamp=file.stamp, file=self._state(task)))
             return
         reader = self.inputs.reader(file.file._replace(header=task.header))
-        reader.may_grow &= not task.is_rotated
-        reader.is_idle = time.time() - file.status.st_mtime >= IDLE_S
+        if self.rules.files_are == "deliveries":
+            # If the listed size is in the middle of a row, the file is still open, or has grown.
+            may_grow = self._is_uploading(task) or self._uploads.may_have_unseen_writer(file)
+        else:
+            may_grow = not task.is_rotated
+            reader.is_idle = time.time() - file.status.st_mtime >= IDLE_S
+        reader.may_grow = may_grow and not self.are_files_complete
         state = replace(
             self._state(task),
             options=self.rules.options,
@@ -209,9 +214,7 @@ class FileJob:
             try:
                 if resumed := resume(reader, stream, task.start, on_read):
                     if reader.lacks_header and not task.start.rows:
-                        self._report_guess(
-                            f"{file.file.path} has no header row, and gets its log's"
-                        )
+                        self.report(f"{file.file.path} has no header row, and gets its log's")
                     head = contents.head(file, task.header)
                     state = replace(state, head=head, header=reader.csv_header or task.header)
                     yield from self._rest(task, resumed, state)
@@ -244,32 +247,22 @@ class FileJob:
                 task.part, replace(position, is_done=True, stamp=task.file.stamp, file=state)
             )
             return
-        say(
-            f"warning: {file.path}: the last line has no line ending, and waits for one or for the "
-            "file's rotation; if nothing is writing to the files, add --complete-files"
-        )
-        self.waiting += 1
         state = replace(position.file or state, is_waiting=True)
+        if self.rules.files_are == "deliveries":
+            self._cut_off.append(file.path)
+            state = replace(state, was_open=True)  # so the next run continues it
+        else:
+            say(
+                f"warning: {file.path}: the last line has no line ending, and waits for one or for "
+                "the file's rotation; if nothing is writing to the files, add --complete-files"
+            )
+            self.waiting += 1
         yield Step(task.part, replace(position, file=state))
 
     def _judge_end(self, task: Task, state: FileState) -> FileState:
-        """Note whether a delivery that has been read to its end is still being written.
-
-        Its last row is sent anyway. A program may import a file that it has flushed but not closed,
-        and delete it afterwards.
-        """
-        if self.rules.files_are != "deliveries":
-            return state
-        path = task.file.file.path
-        is_open = self._is_uploading(task)
-        if state.open_bytes and (is_open or self._uploads.may_have_unseen_writer(task.file)):
-            doubt = "is still being written" if is_open else "may still be being written"
-            say(
-                f"warning: {path} {doubt}. Its last row has no line ending, and was sent although "
-                f"it may be cut off; {UPLOAD_HINT}"
-            )
-        elif is_open:
-            self.report(f"{path} is still being written; a later run sends the rest")
+        """Note whether a delivery that has been read to its end is still being written."""
+        if is_open := self._is_uploading(task):
+            self.report(f"{task.file.file.path} is still being written; a later run sends the rest")
         return replace(state, was_open=is_open)
 
     def _new_steps(
@@ -312,9 +305,16 @@ class FileJob:
         if self._lost:
             hint = (
                 "send those rows from a copy; if the files end without a line ending, add "
-                "--files-are deliveries or --complete-files"
+                "--complete-files"
             )
             errors.append(InvalidArgument(f"the rest of {some_of(self._lost)} is lost", hint=hint))
+        if self._cut_off:
+            problem = (
+                f"{some_of(self._cut_off)} may still be being written, and the last row has no "
+                "line ending, so that row was not sent"
+            )
+            hint = "run this again after the upload; if the files are whole, add --complete-files"
+            errors.append(ClientError(problem, hint=hint))
         errors += [self._rewritten(task) for task in tasks if task.is_rewritten]
         for error in errors[:-1]:
             say(error.cause)

@@ -36,13 +36,21 @@ def progress(
 
 def resume_advice(inputs: InputFiles) -> Callable[[int], str]:
     """Return a function that says how to continue after a number of records."""
-    before, after = map(shell.join, _command_around_skip(inputs.arguments))
+    # Without a format, `--skip 1` is refused as an attempt to skip the header row.
+    form = "csv" if set(inputs.kinds()) == {"csv"} else inputs.options.form
+    before, after = map(shell.join, _command_around_skip(inputs.arguments, form))
     # `say` escapes control characters, which would change the command.
     is_repeatable = STDIN not in inputs.paths and None not in inputs.sizes
     is_printable = escape_text(before + after) == before + after
     if not (is_repeatable and is_printable):
         return "to resume, send the same input with --skip {}".format
     return lambda skip: f"to resume, run: {before} --skip {skip} {after}".rstrip()
+
+
+def command_with_format(inputs: InputFiles, form: str | None) -> str:
+    """Return the running command with another `--format`, or with none."""
+    before, after = _command_around_skip(inputs.arguments, form)
+    return shell.join(before + after)
 
 
 class _ProgressLines:
@@ -61,7 +69,7 @@ class _ProgressLines:
             say(f"read {self._read_bytes / 1e6:,.0f} MB{share}, {records} so far")
 
 
-def _command_around_skip(paths: Sequence[str]) -> tuple[list[str], list[str]]:
+def _command_around_skip(paths: Sequence[str], form: str | None) -> tuple[list[str], list[str]]:
     """Return the words of the running command that go before `--skip N`, and those after it."""
     context = click.get_current_context()
     values = {**context.params, "credentials": os.environ.get("RINGLOG_CREDENTIALS")}
@@ -73,9 +81,15 @@ def _command_around_skip(paths: Sequence[str]) -> tuple[list[str], list[str]]:
     for option in context.command.params:
         name = option.name or ""
         is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
-        if isinstance(option, click.Option) and is_given and name not in {"skip", "paths"}:
+        is_replaced = name in {"skip", "paths", "form"}
+        if name == "form" and form:
+            words += ["--format", form]
+        if isinstance(option, click.Option) and is_given and not is_replaced:
             for value in values[name] if option.multiple else [values[name]]:
-                words += [option.opts[0]] if option.is_flag else [option.opts[0], str(value)]
+                if not option.is_flag:
+                    words += [option.opts[0], str(value)]
+                else:
+                    words.append(option.opts[0] if value else option.secondary_opts[0])
     # The variable may have been set for this command alone, and the default is another cluster.
     servers = os.environ.get("RINGLOG_BOOTSTRAP_SERVERS")
     if servers and values["bootstrap_servers"] is None:

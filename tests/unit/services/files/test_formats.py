@@ -16,7 +16,7 @@ from tests.fixtures.broker import InProcessBroker
 
 ALL = ("--from-beginning", "--until-end")
 KEYED = ("--key-separator", ":")
-CSV = ("--format", "csv", "--key-field", "id")
+CSV = ("--format", "csv-text", "--key-field", "id")
 
 
 @pytest.fixture(scope="module")
@@ -64,8 +64,11 @@ def shell(address, tmp_path, capsysbinary):
     ("content", "options"),
     [
         ("ä:1\r\n\r\nb:2\r\n \r\n".encode("utf-8-sig"), ["--text"]),
-        ("ä:1\r\nb:2\r\n".encode("utf-16"), ["--text"]),
-        ("ä:1\nb:2".encode("utf-16-be"), ["--text"]),
+        ("ä:1\r\nb:2\r\n".encode("utf-16"), []),
+        ("ä:1\r\nb:2\r\n".encode("utf-16"), ["--encoding", "cp1252"]),
+        ("ä:1\rb:2\r".encode(), []),
+        ("ä:1\nb:2".encode("utf-16-be"), ["--encoding", "utf-16-be"]),
+        ("ä:1\nb:2".encode("utf-32"), ["--encoding", "utf-32"]),
         ("ä:1\n".encode("utf-8-sig") + "b:2\n".encode("utf-8-sig"), ["--text"]),
         ("ä:1\nb:2\n".encode("cp1252"), ["--encoding", "cp1252"]),
         ("ä:1\0b:2\0".encode(), ["--text", "--delimiter", r"\0"]),
@@ -79,18 +82,10 @@ def test_text_gives_the_same_records_however_it_was_saved(shell, monkeypatch, co
 
 
 @pytest.mark.parametrize(
-    ("content", "observation"),
-    [
-        (codecs.BOM_UTF8 + b"a\r\nb\r\n", "byte order mark"),
-        ("a\n".encode("utf-16") + b"\n", "UTF-16"),
-        (b"a\r\nb\r\n", "CRLF"),
-        (b"a\n\n\n", "blank lines"),
-    ],
+    "content", [codecs.BOM_UTF8 + b"a\r\nb\r\n", "a\n".encode("utf-16") + b"\n", b"\xe4\n\n\n"]
 )
-def test_bytes_are_kept_with_one_warning(shell, content, observation):
-    warning, _summary = shell.produce(content).splitlines()
-    assert observation in warning
-    assert "--text" in warning
+def test_the_format_bytes_changes_nothing(shell, content):
+    assert "warning" not in shell.produce(content, "--format", "bytes", name="a.csv")
     assert shell.consume(shell.topic, *ALL) == content
 
 
@@ -146,32 +141,16 @@ def test_key_from_a_csv_column(shell, content, stored):
         (b'id\tn\n7\t"A" side\n', ["--csv-no-quotes"], b'7>7\t"A" side|'),
         (b"n:id\nx,y:7\n", ["--csv-separator", ":"], b"7>x,y:7|"),
         (b"id,n\n7\n", ["--csv-short-rows"], b"7>7|"),
-        (b"id,n\n7\n", ["--csv-short-rows", "--csv-as-json"], b'7>{"id":"7","n":null}|'),
+        (b"id,n\n7\n", ["--csv-short-rows", "--format=csv"], b'7>{"id":"7","n":null}|'),
         (
             b'id; n;\n07;"a ""b""\r\n";\n',
-            ["--csv-as-json"],
+            ["--format=csv", "--csv-as-json"],
             b'07>{"id":"07","n":"a \\"b\\"\\r\\n"}|',
         ),
     ],
 )
 def test_csv_options(shell, content, options, stored):
     assert "warning" not in shell.produce(content, *CSV, *options)
-    assert shell.stored() == stored
-
-
-@pytest.mark.parametrize(
-    ("content", "warning", "stored"),
-    [
-        (b"a,b\n1,2\n\xef\xbb\xbfA,B\n3,4\n", "line 3 repeats the header", b">1,2|>3,4|"),
-        (b"a,b\nx,1\nTotal,1\n", "line 3 looks like a row of totals", b">x,1|>Total,1|"),
-        (b"Item,,Sales\na,b,c\n", "if the header has two rows", b">a,b,c|"),
-        (b"x,1\ny,2\n", "line 1 is taken for the header", b">y,2|"),
-        (b"Stock\nMay\na;b\n", "line 3 has columns separated by ';'", b">May|>a;b|"),
-        (b"Stock,May,\na,b,c\n", "line 2 has a value in a column without a name", b">a,b,c|"),
-    ],
-)
-def test_doubtful_csv_gets_a_warning(shell, content, warning, stored):
-    assert warning in shell.produce(content, "--format", "csv")
     assert shell.stored() == stored
 
 
@@ -214,10 +193,11 @@ def test_record_without_a_key_for_a_compacted_topic_names_the_key_options(shell)
     [
         (b"\n\xe4\n", ["--text"], "line 2 of the input is not valid UTF-8; give its encoding"),
         ("ab".encode("utf-16")[:-1], ["--text"], "not valid utf-16"),
-        (b"\na:1\n", KEYED, "--text skips blank lines"),
+        ("a\n".encode("utf-16-le"), [], "--encoding utf-16-le"),
+        (b'{"value": "v", "timestamp": 1700000000}', ["--format=json"], "--timestamp-format s"),
         (b'{"n": 1}', ["--key-field", "id"], "has no field 'id'; its fields are 'n'"),
         (b'{"id": null}', ["--key-field", "id"], "has null in the field 'id'"),
-        (b'[\n{"id": 1}]', ["--key-field", "id"], "starts a JSON array"),
+        (b'[\n{"id": 1}]', ["--key-field", "id"], "--format document"),
         (b"id,n\n", ["--key-field", "id"], "--format csv"),
         (b'{"id": 1, "value": "v"}', ["--format", "json"], "unknown field `id`"),
         (b'{"key": "k"}', ["--format", "json"], "`value` is missing"),
@@ -230,15 +210,15 @@ def test_record_without_a_key_for_a_compacted_topic_names_the_key_options(shell)
         (b"Stock\nn;id\n", CSV[:2], "the first row has only one"),
         (b"Stock,\nn,id\n", CSV[:2], "the first row has only one"),
         (b'id\tn\n7\t"A" side\n', CSV, "--csv-no-quotes"),
-        (b"id,n,n\n1,2,3\n", [*CSV, "--csv-as-json"], "several columns named 'n'"),
-        (b"id,\n1,2\n", [*CSV, "--csv-as-json"], "the header row names 1 column"),
-        (b"id,\xe4\n1,2\n", [*CSV, "--csv-as-json"], "--encoding"),
-        (b"a\n", ["--csv-as-json"], "add --format csv"),
+        (b"id,n,n\n1,2,3\n", [*CSV, "--format=csv"], "several columns named 'n'"),
+        (b"id,\n1,2\n", [*CSV, "--format=csv"], "the header row names 1 column"),
+        (b"id,\xe4\n1,2\n", [*CSV, "--format=csv"], "--encoding"),
+        (b"a\n", ["--format=value", "--csv-as-json"], "applies only to CSV"),
         (b"a\n", [*CSV, "--csv-separator", "ab"], "must be one character"),
         (b"PK\x03\x04\n", CSV, "is a zip archive"),
         (b"\x1f\x8b\x08" + b"\xff" * 20, CSV, "gzip input is damaged"),
         (b'n,id\n"1,a\n2,b\n', CSV, "line 2 of the input is not valid CSV"),
-        (b"id\n1\n", [*CSV, "--null-marker", ""], "--null-marker cannot be combined"),
+        (b"id\n1\n", [*CSV, "--null-marker", ""], "cannot be combined with --key-separator"),
         (b"a\n", ["--skip", "2"], "the input has only 1 record"),
     ],
 )
@@ -276,6 +256,7 @@ def hourly(shell):
         (("--until", "-8h"), "89"),
         (("--since", "-2h", "--until", "+300ms"), "01"),
         (("--since", "now", "--until-end"), ""),
+        (("--until-end",), "0123456789"),
         (("--last", "3", "--until-end"), "012"),
         (("--last", "4", "--max-records", "4"), "0123"),
         (("--last", "2", "--until", "-4h"), "45"),

@@ -161,21 +161,15 @@ FIVE = {"amount": 5}
         (["int", "long"], [("int", 1), ("long", 1)], [named("int", 1), named("long", 1)]),
     ],
 )
-def test_branches_that_look_alike_get_a_warning_or_names(
-    shell, union, written, expected, is_nested
-):
-    owner = "the schema"
+def test_branches_that_look_alike_get_names(shell, union, written, expected, is_nested):
     if is_nested:
-        owner = "the field 'events'"
         union = record(events={"type": "array", "items": union})
         written = [{"events": written}]
         expected = [{"events": expected}]
     content = avro_file(union, written)
-    assert "warning" not in shell.produce(content, "--avro-union-names")
+    assert "warning" not in shell.produce(content)
     assert values(shell) == expected
-    warnings = shell.produce(content)
-    assert warnings.count(f"{owner} has a union whose branches") == 1
-    assert "--avro-union-names" in warnings
+    shell.produce(content, "--no-avro-union-names")
     assert "-type" not in json.dumps(values(shell)[len(expected) :])
 
 

@@ -234,17 +234,6 @@ def test_finished_partition_is_paused(
     assert len(log.made[0].paused) == 3
 
 
-def test_until_end_without_from_beginning_prints_a_hint(
-    log: type[FakeConsumer], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    said: list[str] = []
-    monkeypatch.setattr("ringlog.tools.cli.records.consume.say", said.append)
-    log.partitions = {0: []}
-    assert (main(ALL), said) == (Exit.DONE, [])
-    assert main(("consume", "t", "--until-end")) == Exit.DONE
-    assert "use --from-beginning" in said[0]
-
-
 def test_exits_immediately_with_nothing_to_read(log: type[FakeConsumer], output: Captured) -> None:
     log.partitions = {0: [], 1: []}
     assert main(ALL) == Exit.DONE

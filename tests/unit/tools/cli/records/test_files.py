@@ -101,12 +101,10 @@ def test_a_binary_file_is_refused_before_anything_is_sent_unless_raw(shell, cont
 @pytest.mark.parametrize(
     "start", [b"\x7fELF", b"\x89PNG\r\n", b"\xff\xd8\xff\xe0", b"%PDF-1.7\n", b"\x80\x04\x95"]
 )
-def test_a_file_without_rows_is_sent_byte_for_byte_with_a_warning(shell, start):
+def test_a_file_without_rows_is_refused_unless_its_bytes_are_meant(shell, start):
     content = start + bytes(range(256)) + b"\r\n\n"
-    shell.produce(content, "--text", code=Exit.USAGE)
-    warnings = shell.produce(content)
-    assert "cut into records" in warnings
-    assert "--text" not in warnings
+    assert "--raw" in shell.produce(content, code=Exit.USAGE)
+    shell.produce(content, "--format=bytes")
     assert shell.consume(shell.topic, *test_formats.ALL) == content
 
 
@@ -119,7 +117,7 @@ def test_raw_keeps_a_file_compressed(shell, name):
 
 def test_binary_records_between_own_delimiters_stay_unchanged(shell):
     values = [gzip.compress(b"a"), gzip.compress(b"b")]
-    assert "gzip" in shell.produce(b"-next-".join(values), "--delimiter", "-next-")
+    shell.produce(b"-next-".join(values), "--delimiter", "-next-", "--format=bytes")
     assert [one.value for one in records(shell)] == values
 
 
@@ -144,7 +142,7 @@ def test_the_command_to_resume_names_the_servers_of_the_environment(shell, monke
 def test_each_csv_file_has_its_own_header_row(shell):
     options = (saved("second", b"n;id\n2;b\n"), *test_formats.CSV)
     assert "different header rows" in shell.produce(b"id,n\na,1\n", *options, code=Exit.USAGE)
-    shell.produce(b"id,n\na,1\n", *options, "--csv-as-json")
+    shell.produce(b"id,n\na,1\n", *options, "--format=csv")
     assert shell.stored() == b'a>{"id":"a","n":"1"}|b>{"n":"2","id":"b"}|'
 
 
@@ -165,6 +163,7 @@ def test_parquet_rows_have_exact_values_keys_and_times(shell, pack):
     [
         ("2026-01-31T09:00:00.000999999+01:00", []),
         ("2026-01-31 08:00:00 UTC", []),
+        ("2026-01-31 08:00", ["--timestamp-zone", "UTC"]),
         (AT_MS, []),
         (AT_MS / 1000, ["--timestamp-format", "s"]),
         (AT_MS * 10**6 + 999_999, ["--timestamp-format", "ns"]),
@@ -181,17 +180,13 @@ def test_timestamp_field(shell, time, options):
     assert [one.timestamp for one in records(shell)] == [AT_MS] * 3
 
 
-def test_a_time_without_a_zone_is_utc_with_one_warning(shell):
-    output = shell.produce(json_lines([{"at": "2026-01-31 08:00"}] * 2), "--timestamp-field", "at")
-    assert output.count("--timestamp-zone") == 1
-    assert [one.timestamp for one in records(shell)] == [AT_MS] * 2
-
-
 @pytest.mark.parametrize(
     ("time", "options", "message"),
     [
         (AT_MS // 1000, [], "not a likely Unix time in ms"),
         (20260131080000, [], "not a likely Unix time in ms"),
+        ("2026-01-31 08:00", [], "--timestamp-zone"),
+        ("2026-10-25 02:30", ["--timestamp-zone", "Europe/Berlin"], "--clock-change"),
         ("01/02/2026", [], "--timestamp-format"),
         ("1969-12-31T00:00Z", [], "before 1970"),
         (None, [], "line 1 of the input has nothing in 'at'"),
@@ -203,6 +198,20 @@ def test_a_doubtful_time_is_not_guessed(shell, time, options, message):
     content = json_lines([{"at": time}])
     assert message in shell.produce(content, "--timestamp-field", "at", *options, code=Exit.USAGE)
     assert not records(shell)
+
+
+def test_a_repeated_local_time_gets_the_chosen_offset(shell):
+    for side in ("before", "after"):
+        options = ("--timestamp-field=at", "--timestamp-zone=Europe/Berlin", "--clock-change", side)
+        shell.produce(json_lines([{"at": "2024-10-27 02:30"}]), *options)
+    hours = [datetime.fromtimestamp(one.timestamp / 1000, UTC).hour for one in records(shell)]
+    assert hours == [0, 1]
+
+
+def test_a_records_own_timestamp_may_be_in_seconds(shell):
+    content = json_lines([{"value": "a", "timestamp": AT_MS // 1000}])
+    shell.produce(content, "--format=json", "--timestamp-format=s")
+    assert [one.timestamp for one in records(shell)] == [AT_MS]
 
 
 def test_null_keys(shell):
@@ -220,7 +229,7 @@ def test_bad_rows_are_set_aside(shell):
         admin.alter_topic(shell.topic, {"max.message.bytes": 2000})
     large = {"id": 2, "text": "x" * 3000}
     content = b"{\n\xff\n" + json_lines([{"id": 1}, large, {"id": 3}])
-    options = ("--key-field", "id", "--quiet", "--bad-rows", "bad")
+    options = ("--format=jsonl", "--key-field", "id", "--quiet", "--bad-rows", "bad")
     assert shell.produce(content, *options) == "set 3 bad rows aside in bad\n"
     assert "no row could be sent" in shell.produce(b"{}", *options, code=Exit.USAGE)
     assert [one.key for one in records(shell)] == [b"1", b"3"]

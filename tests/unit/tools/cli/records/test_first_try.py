@@ -29,44 +29,47 @@ def records(shell):
 @pytest.mark.parametrize(
     ("content", "name", "advice"),
     [
-        (json.dumps([{"a": 1}], indent=2), "input", "--format json-array"),
-        ('[{"a": 1}, {"a": 2}]', "input", "--format json-array"),
-        (json.dumps({"a": 1}, indent=2), "input", "jq -c"),
+        (json.dumps([{"a": 1}], indent=2), "input", "--format document"),
+        ('[{"a": 1}, {"a": 2}]', "input", "--format document"),
+        (json.dumps({"a": 1}, indent=2), "input", "--format document"),
         (
             '{"type":"FeatureCollection","features":[\n{"id":1},\n{"id":2}\n]}',
             "input",
-            ".features[]",
+            "--format document",
         ),
-        ('\n {"a": NaN,\n"b": 1}', "input.jsonl", "jq -c . FILE"),
-        pytest.param('{"a": "' + "x" * 70_000 + '",\n"b": 1}', "input", "jq -c", id="long start"),
-        ('["a",\n"b"]', "input", "--format json-array"),
-        ('[{"a": 1},\n{"a": 2}]', "input.jsonl", "--format json-array"),
+        ('\n {"a": NaN,\n"b": 1}', "input.jsonl", "--format document"),
+        pytest.param(
+            '{"a": "' + "x" * 70_000 + '",\n"b": 1}', "input", "--format document", id="long start"
+        ),
+        ('["a",\n"b"]', "input", "--format document"),
+        ('[{"a": 1},\n{"a": 2}]', "input.jsonl", "--format document"),
         pytest.param(('{"a": "' + "x" * 70_000 + '"}\n') * 2, "input", None, id="long lines"),
         ('{"a": 1} started\n{level} ended\n', "input", None),
         ("[t]\n[12]\n", "input", None),
         ("date,wind\n2024/03/04,4.7\n", "input", "--format csv"),
-        ("name\nanna\n", "names.CSV", "--format csv"),
         ('[{"a": 1}]\n[{"a": 2}]\n', "input", None),
         ("[Sun Dec 04] started, 1\n[Sun Dec 04] ended, 2\n", "input", None),
         ("anna,1\nben,2\n", "input", None),
     ],
 )
-def test_lines_are_sent_as_they_are_with_the_right_advice(shell, content, name, advice):
-    text = shell.produce(content.encode(), name=name)
-    assert advice in text if advice else "warning" not in text
-    assert [one.value.decode() for one in records(shell)] == content.splitlines()
+def test_lines_that_are_not_records_are_refused(shell, content, name, advice):
+    if advice:
+        assert advice in shell.produce(content.encode(), "--quiet", name=name, code=Exit.USAGE)
+        assert not records(shell)
+    shell.produce(content.encode(), *["--format=value"] * bool(advice), name=name)
+    assert [one.value.decode() for one in records(shell)] == content.strip("\n").splitlines()
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_a_document_is_noticed_however_it_arrives(shell, monkeypatch, encoding):
     monkeypatch.setattr(lines, "CHUNK_BYTES", 1)
     content = (" " * 600 + '\r\n{"items": [\r\n{"id": 1}\r\n]}').encode(encoding)
-    assert shell.produce(content, "--text").count("one JSON document of several lines") == 1
+    assert "one JSON document" in shell.produce(content, code=Exit.USAGE)
 
 
 def test_a_key_field_in_a_document_gets_the_same_advice(shell):
     text = shell.produce(b'{"items": [\n{"id": 1}\n]}', "--key-field", "id", code=Exit.USAGE)
-    assert "jq -c '.features[]' FILE" in text
+    assert "--format document" in text
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 7, 1 << 20])
@@ -88,8 +91,8 @@ def test_each_item_of_an_array_is_a_record(shell, monkeypatch, chunk_bytes, enco
         ("[1,]", ARRAY, "item 2 of the input is not valid JSON"),
         ("[1] [2]", ARRAY, "continues after"),
         ('[{"id": 1}, {}]', (*ARRAY, "--key-field", "id"), "item 2 of the input has no field"),
-        ("at,wind\nUTC,m/s\n", (*CSV, "--timestamp-field", "at"), "row of units"),
-        ("at,wind\n,m/s\n", (*CSV, "--column-type", "wind=float"), "row of units"),
+        ("at,wind\nUTC,m/s\n1,2\n3,4\n", (*CSV, "--timestamp-field", "at"), "units"),
+        ("at,wind\n,m/s\na,1\nb,2\n", (*CSV, "--column-type", "wind=float"), "units"),
         ("Place,,Wind\nid,name,max\n", (*CSV, "--key-field", "id"), "two rows"),
         ("Wind,Wind\nmin,max\n", (*CSV, "--csv-as-json"), "two rows"),
         ("at,n\n45355.5,1\n", (*CSV, "--timestamp-field", "at"), "day number for 2024-03-04"),
@@ -98,7 +101,7 @@ def test_each_item_of_an_array_is_a_record(shell, monkeypatch, chunk_bytes, enco
         ("a;b\n1;2.000\n", (*CSV, "--column-type", "b=int"), "'2.000' in the column 'b'"),
         ("a,b\n1,2\n", (*CSV, "--column-type", "c=int"), "no columns named 'c'"),
         ("a,b\n1,2\n", (*CSV, "--column-type", "b=long"), "one of int, float"),
-        ("a,b\n1,2\n", ("--column-type", "b=int"), "add --format csv"),
+        ("a,b\n1,2\n", ("--column-type", "b=int"), "use --format csv"),
     ],
 )
 def test_the_error_names_the_cause(shell, content, options, cause):
@@ -128,13 +131,13 @@ def test_chosen_columns_get_a_type(shell):
 )
 def test_times_with_one_meaning_need_no_pattern(text, clock):
     expected = datetime.fromisoformat(f"2024-03-04T{clock}Z")
-    assert TimeParser(None, "UTC", print).parse(text) == expected.timestamp() * 1000
+    assert TimeParser(None, "UTC", None).parse(text) == expected.timestamp() * 1000
 
 
 @pytest.mark.parametrize("text", ["13/03/2024", "4 Mar 24", "2024/02/30", "4 Mar 2024 10:00 CST"])
 def test_other_times_need_one(text):
     with pytest.raises(ValueError, match="--timestamp-format"):
-        TimeParser(None, "UTC", print).parse(text)
+        TimeParser(None, "UTC", None).parse(text)
 
 
 @pytest.mark.parametrize(

@@ -58,12 +58,13 @@ def test_binary_records_keep_every_byte(shell):
 @pytest.mark.parametrize(
     "rest", [b'"payload":"a%b"', b'"key":"%b","payload":null', b'"headers":["h","%b"],"payload":""']
 )
-def test_bytes_that_another_tool_has_replaced_get_one_warning(shell, rest, replaced):
+def test_bytes_that_another_tool_has_replaced_make_a_bad_row(shell, rest, replaced):
     about_it = line(rb'"payload":"the text \\ufffd"')
-    warnings = shell.produce(about_it + line(rest % replaced) * 2, *KCAT)
-    assert warnings.count("U+FFFD") == 1
-    assert "line 2 has the character U+FFFD" in warnings
-    assert len(records(shell)) == 3
+    error = shell.produce(about_it + line(rest % replaced), *KCAT, code=Exit.USAGE)
+    assert "line 2 of the input has the character U+FFFD" in error
+    assert len(records(shell)) == 1
+    shell.produce(line(rest % replaced), *KCAT, "--encoding=utf-8")
+    assert len(records(shell)) == 2
 
 
 def test_a_record_may_be_smaller_than_its_escapes(shell):
@@ -111,11 +112,13 @@ def test_a_bad_line_is_named(shell, bad, cause):
     assert shell.stored() == b">good|"
 
 
-def test_other_formats_point_to_kcat(shell):
+def test_a_dump_is_known_by_its_first_line(shell):
     dump = line(b'"key":"a","payload":"b"')
     assert "--format kcat" in shell.produce(dump, "--format=json", code=Exit.USAGE)
-    assert "--format kcat" in shell.produce(dump)
-    assert shell.consume(shell.topic, *test_formats.ALL) == dump
+    shell.produce(dump)
+    shell.produce(dump, name="dump.json")
+    shell.produce(dump, "--format=value")
+    assert shell.stored() == b"a>b|a>b|>" + dump.strip() + b"|"
 
 
 @pytest.mark.parametrize("option", ["--key=a", "--key-field=a", "--timestamp-field=ts"])

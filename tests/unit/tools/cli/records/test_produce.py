@@ -236,9 +236,9 @@ def send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Send:
 def test_lines_become_records(producer: type[Producer], send: Send) -> None:
     code, err = send(b"a\nb\r\n\nc")
     assert code == Exit.DONE
-    assert err.splitlines()[1].startswith("sent 4 records to orders in ")
+    assert err.splitlines()[0].startswith("sent 3 records to orders in ")
     (made,) = producer.made
-    assert made.sent == [("orders", value, None, None) for value in (b"a", b"b\r", b"", b"c")]
+    assert made.sent == [("orders", value, None, None) for value in (b"a", b"b", b"c")]
     assert made.settings["acks"] == "all"
     assert made.settings["compression"] is None
 
@@ -300,7 +300,7 @@ def test_failure_followed_by_unknown_outcomes_exits_5(producer: type[Producer], 
 def test_line_without_a_key_is_reported(producer: type[Producer], send: Send) -> None:
     code, err = send(b"k:v\nnone\nk:w\n", "--key-separator", ":")
     assert code == Exit.USAGE
-    assert "record 2 of the input does not contain b':'" in err
+    assert "line 2 of the input does not contain b':'" in err
     assert "the first 1 records are stored; resume at record 2" in err
 
 
