@@ -271,7 +271,7 @@ def test_records_not_written_to_full_file_are_not_acked(broker: CliBroker, tmp_p
 
 
 @pytest.mark.parametrize("variables", [{}, {"PYTHONUNBUFFERED": "1"}])
-@pytest.mark.parametrize("options", [("--from-beginning",), ("--group", "g")])
+@pytest.mark.parametrize("options", [("--from-beginning",), ("--group", "g", "--ack")])
 def test_consume_flushes_each_line_without_waiting_for_the_next(
     broker: CliBroker, variables: dict[str, str], options: tuple[str, ...]
 ) -> None:

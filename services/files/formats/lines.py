@@ -9,7 +9,7 @@ import codecs
 import io
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import BinaryIO
 
 import webencodings
@@ -19,7 +19,8 @@ from ringlog.client.errors import InvalidArgument, RecordTooLarge
 Line = tuple[int, bytes]
 """A line's number, starting at 1, and its bytes."""
 
-CHUNK_BYTES = 1 << 20
+CHUNK_BYTES = 256 << 10
+"""A chunk and its decoded copies stay in the CPU's cache."""
 BLOCK_ROWS = 512
 SMALL_BYTES = 1 << 20
 """A line up to this size is parsed without asking for the broker's limit."""
@@ -63,17 +64,10 @@ def lists_of(
     rest = bytearray()
     number = 0
     for chunk in chunks:
-        # Search only the new bytes, so that a long record in many chunks takes linear time.
-        search_start = max(0, len(rest) - len(delimiter or b"\n") + 1)
-        rest += chunk
-        pieces = []
-        if delimiter is None:
-            end = max(rest.rfind(b"\n", search_start), rest.rfind(b"\r", search_start)) + 1
-            pieces = bytes(rest[:end]).splitlines(keepends=True)
-            del rest[:end]
-        elif rest.find(delimiter, search_start) >= 0:
-            pieces = bytes(rest).split(delimiter)
-            rest = bytearray(pieces.pop())
+        if delimiter is None or delimiter == b"\n":
+            pieces = _whole_lines(rest, chunk, delimiter)
+        else:
+            pieces = _whole_records(rest, chunk, delimiter)
         for start in range(0, len(pieces), BLOCK_ROWS):
             records = pieces[start : start + BLOCK_ROWS]
             yield range(number + 1, number + len(records) + 1), records
@@ -85,6 +79,30 @@ def lists_of(
             )
     if rest and is_complete(last := bytes(rest)):
         yield range(number + 1, number + 2), [last]
+
+
+def _whole_lines(rest: bytearray, chunk: bytes, delimiter: bytes | None) -> list[bytes]:
+    """Return the lines that `chunk` completes, and leave the start of the next one in `rest`."""
+    # `readlines` searches with `memchr`, and so is faster than `split`.
+    lines = io.BytesIO(chunk).readlines() if delimiter else chunk.splitlines(keepends=True)
+    unfinished = lines.pop() if lines and not chunk.endswith(delimiter or (b"\n", b"\r")) else b""
+    if lines:
+        lines[0] = bytes(rest) + lines[0]
+        rest.clear()
+    rest += unfinished
+    return list(map(bytes.removesuffix, lines, repeat(delimiter))) if delimiter else lines
+
+
+def _whole_records(rest: bytearray, chunk: bytes, delimiter: bytes) -> list[bytes]:
+    """Like `_whole_lines`, for a delimiter that a chunk may cut in two."""
+    # Search only the new bytes, so that a long record in many chunks takes linear time.
+    search_start = max(0, len(rest) - len(delimiter) + 1)
+    rest += chunk
+    if rest.find(delimiter, search_start) < 0:
+        return []
+    records = bytes(rest).split(delimiter)
+    rest[:] = records.pop()
+    return records
 
 
 def is_plain_text(lines: Sequence[bytes]) -> bool:
