@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 
 import msgspec
 
-from ringlog.client.errors import InvalidArgument, RinglogError, reworded
+from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.tables.cell_types import typed
 from ringlog.client.tables.rows import struct_type
 from ringlog.services.files.blocks import Block
@@ -39,7 +39,7 @@ _MAX_HEADER_CHARACTERS = 50_000
 _MAX_TITLE_LINES = 10
 _SAMPLE_ROWS = 20
 _MISSING = frozenset({"", "-", "--", "?", "n/a", "#n/a", "na", "nan", "none", "null", "unknown"})
-_HEADER_HINT = "remove any title, comment or other line above the header row"
+_HEADER_HINT = "remove any title, comment or second header above the header row"
 FIRST_ROW = "first-row"
 """The value of `--columns` which says that the first row, and no other, has the names."""
 
@@ -247,17 +247,7 @@ class CsvReader:
             return
         if (header := next(filter(None, rows), None)) is None:
             return
-        try:
-            self._read_header(header)
-        except InvalidArgument as error:
-            below = next(filter(None, rows), None)
-            if below is None or not self._continues_header(below):
-                raise
-            hint = (
-                f"the header seems to have two rows, or a title, as line {below.number} also has "
-                f"names; {_HEADER_HINT}, and give each column a name of its own"
-            )
-            raise reworded(error, hint=hint) from None
+        self._read_header(header)
         if self._may_be_title:  # before a second line of the title is sent as a row
             whole = takewhile(lambda line: line.count(b'"') % 2 == 0, source.unread)
             for number, line in enumerate(islice(whole, _MAX_TITLE_LINES), header.number + 1):
@@ -297,13 +287,6 @@ class CsvReader:
         if sum(map(len, names)) > _MAX_HEADER_CHARACTERS or any(map(looks_like_number, names)):
             return None
         return (self.separator, names) if self.separator and names else None
-
-    def _continues_header(self, row: Row) -> bool:
-        wanted = {one.casefold() for one in (self.key_field, self.time_field, *self.types) if one}
-        if (wanted - set(self._folded_names)).intersection(_normalized(row.cells)):
-            return True
-        has_groups = len(set(self._names)) < len(self._names)
-        return has_groups and not any(map(looks_like_number, row.cells))
 
     def _repeats_header(self, row: Row) -> bool:
         names = self._folded_names
@@ -483,7 +466,8 @@ class CsvReader:
         for name in self._names:
             if name in seen:
                 problem = f"has several columns named {name[:40]!r}"
-                raise line_error(header.number, problem, "each field of JSON needs its own name")
+                hint = f"give each column its own name, and {_HEADER_HINT}"
+                raise line_error(header.number, problem, hint)
             seen.add(name)
 
     def _check_for_title(self, number: int, text: bytes) -> None:

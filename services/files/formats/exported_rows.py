@@ -15,7 +15,7 @@ from ringlog.services.files.formats.lines import MAX_RECORD_BYTES, line_error
 from ringlog.services.files.json_records import Content
 
 _CELL = re.compile(r'(?:"((?:[^"]++|"")*+)"|([^",]*+))(,|\Z)')
-_METADATA = frozenset({"_partition", "_offset", "_timestamp", "_key", "_headers"})
+METADATA = frozenset({"_partition", "_offset", "_timestamp", "_key", "_headers"})
 _HINT = "an export must be unchanged; to send its rows as they are, give --format csv or value"
 
 
@@ -44,7 +44,7 @@ def _record(row: Row, form: str) -> Content:
     names = leading_metadata(list(row))
     is_raw = names[:1] == ["partition"] and row.keys() - names <= {"value", "value_base64"}
     if not (is_raw or (names and all(name.startswith("_") for name in names))):
-        if row.keys() >= _METADATA:
+        if row.keys() >= METADATA:
             raise ValueError("its metadata columns have been reordered or removed")
         return None, _value(row, form), (), None
     own = {name.lstrip("_"): row.pop(name) for name in names}

@@ -226,7 +226,6 @@ class _Matching:
         is_unfinished = not stored.is_done or self._states[earlier].was_open
         if is_whole or (may_continue and is_unfinished and self._begins_with(task, earlier)):
             self._assign(task, earlier, is_whole=is_whole)
-            task.is_guessed = False
         return bool(task.part)
 
     def match_by_rows(self, changed: list[Task]) -> None:
@@ -321,15 +320,12 @@ class _Matching:
 
     def _assign(self, task: Task, part: str, *, is_whole: bool = False) -> None:
         state = self._unmatched.pop(part)
-        status = task.file.status
         task.part = part
         # Reading a file again repeats no record if none of its rows was stored.
         if self._has_records(part) or state.options == self._rules.options:
             task.start = self._positions[part]
             task.header = state.header if task.start.rows or not self._rules.replaces else None
             task.needs_reading = not is_whole
-            has_grown = task.start.is_done and not is_whole
-            task.is_guessed = has_grown or state.modified_ns != status.st_mtime_ns
 
     def _has_records(self, part: str) -> bool:
         return bool(self._positions[part].records or self._states[part].copied)
@@ -360,7 +356,6 @@ class _Matching:
                     task.original = original
                     task.start = shared
                     task.header = original.header
-                    task.is_guessed = True
                     break
 
     def _originals(self, task: Task, known: Mapping[object, list[Task]]) -> Iterator[Task]:

@@ -67,6 +67,10 @@ def test_an_edited_export_is_refused_rather_than_misread(site):
         (site.folder / "edited").write_text(text + "\n")
         site.run("produce", "t", site.folder / "edited", "--format", "export", code=2)
         assert cause in site.err
+    for text in (json.dumps(row, sort_keys=True), f"{header}\n{line}".replace('"', "")):
+        (site.folder / "edited").write_text(text + "\n")
+        site.run("produce", "t", site.folder / "edited", code=2)
+        assert "an export must be unchanged" in site.err
 
 
 def test_a_flipped_bit_in_parquet_is_noticed(site):

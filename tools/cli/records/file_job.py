@@ -79,7 +79,7 @@ class FileJob:
             say(f"warning: {warning}")
         for note in plan.notes:
             self.report(note)
-        self._warn_of_skips([one for one in others + copies if one.is_guessed and one.start.rows])
+        self._warn_of_skips([one for one in others if one.is_guessed and one.start.rows])
         try:
             # These go first. After a kill, the rotation that explains them would no longer show.
             for part in plan.replaced:
@@ -117,7 +117,7 @@ class FileJob:
         return [task for task in tasks if task not in left and task.original not in left]
 
     def _warn_of_skips(self, tasks: list[Task]) -> None:
-        if tasks and self.rules.files_are == "deliveries":
+        if tasks:
             rows = counted(sum(task.start.rows for task in tasks), "row")
             say(
                 f"warning: skipping {rows} at the start of {paths_of(tasks)} as already sent: an "
