@@ -86,6 +86,8 @@ class CsvReader:
     """`FIRST_ROW`, or the names for an input without a header row, separated by commas."""
     keeps_totals: bool
     prefers_tabs: bool
+    is_earlier_job: bool
+    """Whether the rows must be those that releases before 0.12.0 counted."""
     check_size: Callable[[int, int], None]
     """Takes a line number and the size of its row, and raises if that is too large to send."""
     log_header: CsvHeader | None = None
@@ -293,7 +295,7 @@ class CsvReader:
         if row.cells[0].strip().casefold() not in names:
             return False
         cells = _normalized(row.cells)
-        if len(names) == 1 and cells == names:
+        if len(names) == 1 and cells == names and not self.is_earlier_job:
             if self.columns_option:
                 return False
             hint = f"remove it, or add --columns {FIRST_ROW} if it is data"
@@ -377,12 +379,12 @@ class CsvReader:
             found = [
                 one for one in found if key in (name.strip(' "\r\n') for name in text.split(one))
             ] or found
-        if self.prefers_tabs and "\t" in found:
-            return "\t"
-        if len(found) > 1 and below:
+        if len(found) > 1 and not self.is_earlier_job:
+            if self.prefers_tabs and "\t" in found:
+                return "\t"
             samples = {one: self._sample(chain([header[1]], below), one) for one in found}
             fitting = [one for one in found if len(set(map(len, samples[one]))) == 1]
-            if len(fitting) > 1:
+            if len(fitting) > 1 and below:
                 problem = f"could be split at any of {listed(fitting)}, like the rows below it"
                 raise line_error(header[0], problem, "choose with --csv-separator")
             found = fitting or found

@@ -41,7 +41,7 @@ class Task:
     is_rotated: bool = False
     is_rewritten: bool = False
     is_guessed: bool = False
-    """Whether it continues a delivery, but could be a new one that repeats the rows before `start`."""
+    """Whether a continued delivery could be a new one that repeats the rows before `start`."""
     damage: RinglogError | None = None
     original: "Task | None" = None
     """The file that this one is a copy of. `start` is then after the rows that they share."""

@@ -258,7 +258,6 @@ def command(  # noqa: PLR0913  one parameter per option
     """
     topics, span = list(dict.fromkeys([topic, *more_topics])), _Range(**bounds)
     span.check(topics, group_id)
-    _reject_together(ack=ack, peek=peek)
     _reject_together(peek=peek, from_beginning=span.from_beginning)
     check_output(group_id, ack=ack, peek=peek)
     write = _writer(form, template, delimiter, key_separator if print_key else None)

@@ -40,6 +40,8 @@ def check_output(group_id: str | None, *, ack: bool, peek: bool) -> None:
     """Raise InvalidArgument if records could be acknowledged that nobody has read."""
     if group_id is None and (ack or peek):
         raise InvalidArgument("--ack and --peek need --group", hint="add that option")
+    if ack and peek:
+        raise InvalidArgument("--ack cannot be combined with --peek", hint="omit one of the two")
     if group_id is not None and not (ack or peek) and _writes_to_pipe():
         raise InvalidArgument(
             "with --group, records written to a pipe would be acknowledged even if its reader, "
