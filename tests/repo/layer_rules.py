@@ -82,7 +82,7 @@ LIBRARY_HOMES = {
     ),
     "lz4": ("storage/", "tools/stubs/", "tests/"),
     "cramjam": ("storage/", "tests/"),
-    "webencodings": ("services/files/", "services/kafka_import/", "tools/cli/"),
+    "webencodings": ("services/files/", "tools/cli/"),
     "backports": ("storage/", "services/files/", "tests/"),
     "crc32c": (
         "storage/",
