@@ -17,7 +17,7 @@ MAX_ESCAPE_BYTES = len(r"\u0000")
 _FIELDS = {"topic", "partition", "offset", "tstype", "ts", "broker", "headers", "key", "payload"}
 _OF_DECODING = {"key_schema_id", "value_schema_id", "key_error", "payload_error"}
 """The fields that `kcat -s avro` adds. It prints a payload that it cannot decode as null."""
-_HINT = "--format kcat takes the output of kcat -C -J, without -s, with one record on each line"
+_HINT = "dump with kcat -C -J and without -s; to send the lines as values, use --format value"
 
 # An object becomes a tuple of pairs, which keeps headers that have the same name.
 _parse = json.JSONDecoder(object_pairs_hook=tuple).decode

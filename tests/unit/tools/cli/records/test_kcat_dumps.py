@@ -116,7 +116,7 @@ def test_a_dump_is_known_by_its_first_line(shell):
     dump = line(b'"key":"a","payload":"b"')
     assert "--format kcat" in shell.produce(dump, "--format=json", code=Exit.USAGE)
     shell.produce(dump)
-    shell.produce(dump, name="dump.json")
+    shell.produce(json.dumps(json.loads(dump), sort_keys=True).encode(), name="dump.json")
     shell.produce(dump, "--format=value")
     assert shell.stored() == b"a>b|a>b|>" + dump.strip() + b"|"
 
