@@ -1,9 +1,12 @@
 """Records that are decoded on access equal those that are decoded at once."""
 
+from functools import partial
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ringlog import speedups
 from ringlog.client import Record
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import read_header
@@ -12,6 +15,7 @@ from ringlog.storage.records.lazy import MIN_RECORDS, LazyRecords, decode_lazily
 
 COUNT = MIN_RECORDS + 5
 places = st.integers(-COUNT - 2, COUNT + 2)
+postponed = partial(decode_lazily, always=not speedups.COMPILED)
 
 
 def large_batch(**options):
@@ -33,7 +37,7 @@ def decode(function, batch, from_offset=1000):
 @given(st.integers(998, 1002 + COUNT), places, places)
 def test_any_part_equals_that_of_the_decoded_list(from_offset, start, end):
     batch = large_batch()
-    lazy, expected = (decode(one, batch, from_offset) for one in (decode_lazily, decode_as))
+    lazy, expected = (decode(one, batch, from_offset) for one in (postponed, decode_as))
     assert isinstance(lazy, LazyRecords)
     assert (len(lazy), list(lazy)) == (len(expected), expected)
     assert lazy[start:end] == expected[start:end]
@@ -56,6 +60,6 @@ def test_a_huge_compressed_batch_is_decoded_at_once():
 
 
 def test_a_compressed_batch_is_postponed_too():
-    lazy = decode(decode_lazily, large_batch(compression="gzip"))
+    lazy = decode(postponed, large_batch(compression="gzip"))
     assert isinstance(lazy, LazyRecords)
     assert lazy[:] == decode(decode_as, large_batch())

@@ -13,6 +13,7 @@ from unittest import mock
 
 import pytest
 
+from ringlog import speedups
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import (
     BufferFull,
@@ -412,7 +413,7 @@ def test_program_exit_flushes_the_producer(broker: ScriptedBroker) -> None:
         [sys.executable, "-c", program, broker.address],
         cwd=ROOT, capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (done.returncode, done.stderr.strip()) == (0, speedups.slowness_warning() or "")
     assert len(broker.values("t")) == 2500
 
 
