@@ -48,7 +48,7 @@ class DjangoThread:
         finally:
             _close(lambda _: True)
 
-    def check(self, **_: bool) -> None:
+    def check(self) -> None:
         _close_broken()
 
     def before_call(self) -> None:
@@ -89,7 +89,7 @@ class DjangoTasks:
         _hear_of_connections(self._opened.add)  # `sync_to_async` copies the worker's context
         yield
 
-    def check(self, *, has_failed: bool = False, **_: bool) -> None:
+    def check(self, *, has_failed: bool = False) -> None:
         def on_thread() -> None:
             _close_broken()
             if has_failed and not self._has_warned and not all(one.autocommit for one in _open()):
@@ -104,9 +104,6 @@ class DjangoTasks:
         """Let a new check reach the thread, which works in order, before the next query does."""
         if self._checking is not None:
             await asyncio.sleep(0)
-
-    def before_call(self) -> None:
-        """Note nothing: another task's writes may come between those of any call."""
 
     def after_failure(self) -> None:
         self.check(has_failed=True)

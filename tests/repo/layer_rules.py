@@ -191,7 +191,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "detects monkey-patching of these modules",
     ),
     "client/frameworks/django.py": ("asyncio threading", "its connections belong to a thread"),
-    "client/frameworks/sqlalchemy.py": ("asyncio threading", "notes who uses each session"),
+    "client/frameworks/flask.py": ("threading", "notes which sessions a call's thread uses"),
     "client/runtime/io_log.py": ("*", "a thread that logs on behalf of the I/O threads"),
     "client/producer/batching/accumulator.py": (
         "threading",

@@ -1,7 +1,7 @@
 """Handlers that store the numbers 0 to 9 in PostgreSQL. The first call for the number 5 fails.
 
-Django's settings belong to a process, so `test_handler_programs.py` starts a process for each
-framework, which prints each program's rows and dead letters as JSON.
+Django's settings belong to a process, so `test_handler_programs.py` starts a process, which
+prints each program's rows and dead letters as JSON.
 """
 
 import json
@@ -57,9 +57,5 @@ def outcome(function, surroundings):
 
 def run_programs(surroundings):
     query(url, "CREATE TABLE item (n int)")
-    query(
-        url,
-        "CREATE FUNCTION store(int) RETURNS void LANGUAGE sql AS 'INSERT INTO item VALUES ($1)'",
-    )
     make_topic(address, "t", records=10)
     sys.stdout.write(json.dumps({one.__name__: outcome(one, surroundings) for one in PROGRAMS}))

@@ -1,294 +1,300 @@
-"""Handlers inside their caller's Flask context."""
+"""In Flask, a handler's call is a request and a transaction."""
 
 import asyncio
 import gc
-import sqlite3
 import threading
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
+from contextvars import copy_context
 from types import SimpleNamespace
 
 import pytest
-import sqlalchemy
+import sqlalchemy as sa
 from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
-from sqlalchemy.orm import scoped_session, sessionmaker
+from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
 from ringlog.client import Admin, AsyncConsumer, RejectRecord
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
+MYSQL = pytest.param("pymysql", marks=pytest.mark.peers)
+PSYCOPG2 = pytest.param("psycopg2", marks=pytest.mark.peers)
+each_database = pytest.mark.parametrize("driver", ["sqlite", "psycopg", PSYCOPG2, MYSQL])
+
 
 @pytest.fixture
-def shop(tmp_path):
-    """A Flask application with a table of orders, whose context is active."""
+def driver():
+    return "sqlite"
+
+
+@pytest.fixture
+def shop(driver, request, tmp_path):
+    """A Flask application with a table of items, whose context is active."""
     app = Flask("shop")
-    app.config["SQLALCHEMY_DATABASE_URI"] = f"sqlite:///{tmp_path}/shop.db"
-    database = SQLAlchemy(app)
+    if driver == "sqlite":
+        url = f"sqlite:///{tmp_path}/shop.db"
+    elif driver == "pymysql":
+        url = request.getfixturevalue("mariadb").new_database()
+    else:
+        url = request.getfixturevalue("postgres").new_database().replace("://", f"+{driver}://")
+    app.config["SQLALCHEMY_DATABASE_URI"] = url
+    db = SQLAlchemy(app)
 
-    class Order(database.Model):
-        id = database.Column(database.Integer, primary_key=True)
+    class Item(db.Model):
+        n = db.Column(db.Integer, primary_key=True, autoincrement=False)
+        sold = db.Column(db.Integer, default=0)
 
-    def stored():
-        with closing(sqlite3.connect(tmp_path / "shop.db")) as connection:
-            return [number for (number,) in connection.execute('SELECT id FROM "order" ORDER BY 1')]
+    def stored(column=Item.n):
+        with engine.connect() as connection:
+            return sorted(connection.scalars(sa.select(column)))
+
+    def connect():
+        arguments, named = engine.dialect.create_connect_args(engine.url)
+        return engine.dialect.connect(*arguments, **named)
 
     with app.app_context():
-        database.create_all()
-        yield SimpleNamespace(app=app, database=database, Order=Order, stored=stored)
-        database.session.close()
-        database.engine.dispose()
+        engine = db.engine
+        db.create_all()
+        yield SimpleNamespace(
+            app=app, session=db.session, engine=engine, Item=Item, stored=stored, connect=connect
+        )
+    engine.dispose()
 
 
-def run(broker, handle, records, concurrency=1, max_attempts=1):
-    """Run the handler, and return the numbers of the dead letters."""
+def run(broker, handle, records, concurrency=1, how="blocking"):
+    """Run the handler, and return each dead letter's number."""
     make_topic(broker.address, "t", records=records)
-    with consumer_of(broker.address, "t", group_id="g", max_attempts=max_attempts) as consumer:
-        consumer.run(handle, concurrency, until_end=True)
+    settings = {"group_id": "g", "max_attempts": 1}
+
+    async def consume():
+        async with AsyncConsumer("t", bootstrap_servers=broker.address, **settings) as consumer:
+            await consumer.run(handle, concurrency, until_end=True)
+
+    if how == "async":
+        asyncio.run(consume())
+    else:
+        with consumer_of(broker.address, "t", **settings) as consumer:
+            if how == "batches":
+                consumer.run_batches(lambda batch: handle(*batch), 1, until_end=True)
+            else:
+                consumer.run(handle, concurrency, until_end=True)
     with Admin(broker.address) as admin:
         return sorted(int(letter.record.value) for letter in admin.list_dead_letters("t", "g"))
 
 
-def test_one_threads_rollback_keeps_anothers_row(broker, shop):
-    session, together = shop.database.session, threading.Barrier(2, timeout=WAIT_TIMEOUT_S)
+def insert(connection, number):
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(f"INSERT INTO item (n) VALUES ({number})")
+
+
+@pytest.mark.parametrize(
+    ("way", "how"),
+    [
+        *((way, "blocking") for way in ("add", "flush", "raw", "scoped", "own", "g", "thread")),
+        ("flush", "async"),
+        ("flush", "batches"),
+    ],
+)
+@each_database
+def test_a_call_is_committed_if_it_returns_and_else_rolled_back(broker, shop, way, how):
+    scoped = scoped_session(sessionmaker(shop.engine))
+    shop.app.teardown_appcontext(lambda _: scoped.remove())
+    shop.app.teardown_appcontext(lambda _: "db" in g and g.db.close())
+    own = Session(shop.engine)
+    seen = []
 
     def handle(record):
+        seen.append(shop.stored())
+        session = {"scoped": scoped, "own": own}.get(way, shop.session)
+        item = shop.Item(n=record.offset)
+        if way == "raw":
+            insert(session.connection().connection, record.offset)
+        elif way == "g":
+            g.db = shop.connect()
+            insert(g.db, record.offset)
+        elif way == "thread":
+            with ThreadPoolExecutor() as pool:
+                pool.submit(copy_context().run, lambda: session.add(item)).result()
+        else:
+            session.add(item)
+        if way not in {"add", "thread"}:
+            session.flush()
         if record.offset == 1:
-            session.add(shop.Order(id=1))
-        together.wait()
-        if record.offset == 0:
-            session.rollback()
-        together.wait()
-        if record.offset == 1:
-            session.commit()
+            raise RejectRecord("the card was declined")
 
-    make_topic(broker.address, "t", records=2)
-    with consumer_of(broker.address, "t", group_id="g") as consumer:
-        consumer.run(handle, 2, until_end=True)
+    assert run(broker, handle, 3, how=how) == [1]
+    assert seen == [[], [0], [0]]
+    assert shop.stored() == [0, 2]
+
+
+@pytest.mark.parametrize("concurrency", [1, 3])
+def test_each_call_has_its_own_g_and_teardown(broker, shop, concurrency):
+    ended = []
+    shop.app.teardown_appcontext(lambda error: ended.append((g.get("user"), error is not None)))
+
+    def handle(record):
+        assert g.setdefault("user", record.offset) != 1
+
+    assert run(broker, handle, 4, concurrency) == [1]
+    assert sorted(ended) == [(0, False), (1, True), (2, False), (3, False)]
+    assert "user" not in g
+
+
+@pytest.mark.parametrize(
+    ("how", "concurrency", "names"),
+    [("blocking", 1, {"db", "shop"}), ("blocking", 2, set()), ("async", 2, {"shop"})],
+)
+def test_what_a_call_gets_of_the_callers_g(broker, shop, how, concurrency, names):
+    seen = set()
+    g.shop = "north"
+    with closing(shop.connect()) as g.db:
+        assert run(broker, lambda _: seen.update(g), 2, concurrency, how) == []
+    assert seen == names
+
+
+def test_one_tasks_failure_keeps_anothers_row(broker, shop):
+    together = asyncio.Barrier(2)
+
+    async def handle(record):
+        shop.session.add(shop.Item(n=record.offset))
+        await together.wait()
+        assert record.offset
+
+    assert run(broker, handle, 2, 2, "async") == [0]
     assert shop.stored() == [1]
 
 
 @pytest.mark.parametrize("concurrency", [1, 3])
+@each_database
 def test_a_failed_commit_fails_only_its_record(broker, shop, concurrency):
-    session = shop.database.session
-    session.execute(sqlalchemy.insert(shop.Order).values(id=2))
-    session.commit()
+    shop.session.add(shop.Item(n=2))
+    shop.session.commit()
+    assert run(broker, lambda one: shop.session.add(shop.Item(n=one.offset)), 6, concurrency) == [2]
+    assert shop.stored() == list(range(6))
+
+
+@each_database
+def test_the_callers_writes_and_objects(broker, shop):
+    shop.session.add(item := shop.Item(n=100))
+    shop.session.flush()
 
     def handle(record):
-        session.add(shop.Order(id=record.offset))
-        session.commit()
+        item.sold += 10**record.offset
+        assert record.offset % 2
 
-    assert run(broker, handle, 20, concurrency) == [2]
-    assert shop.stored() == list(range(20))
+    assert run(broker, handle, 4) == [0, 2]
+    assert shop.stored(shop.Item.sold) == [1010]
 
 
-def test_the_next_call_does_not_commit_the_writes_of_a_rejected_record(broker, shop):
+@each_database
+def test_the_callers_connection_is_kept_until_it_breaks(broker, shop):
+    shop.app.teardown_appcontext(lambda _: "db" in g and g.db.close())
+    g.db = first = shop.connect()
+    insert(first, 100)
+    is_first = []
+
     def handle(record):
-        shop.database.session.add(shop.Order(id=record.offset))
-        if record.offset == 1:
-            raise RejectRecord("no funds")
-        shop.database.session.commit()
-
-    assert run(broker, handle, 3) == [1]
-    assert shop.stored() == [0, 2]
-
-
-def write(shop, way, number):
-    session = shop.database.session
-    if way == "text":
-        session.execute(sqlalchemy.text('INSERT INTO "order" VALUES (:id)'), {"id": number})
-    elif way == "returning":
-        session.scalar(sqlalchemy.insert(shop.Order).values(id=number).returning(shop.Order.id))
-    elif way == "g":
-        g.connection.execute('INSERT INTO "order" VALUES (?)', [number])
-    else:
-        session.add(shop.Order(id=number))
-        if way == "flush":
-            session.flush()
-
-
-@pytest.mark.parametrize("way", ["add", "flush", "text", "returning", "g"])
-def test_a_failed_call_keeps_the_uncommitted_writes_of_acked_records(
-    broker, shop, tmp_path, caplog, way
-):
-    def handle(record):
-        if record.offset in {2, 3}:
-            raise RejectRecord("no funds")
-        write(shop, way, record.offset)
-
-    with closing(sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)) as g.connection:
-        assert run(broker, handle, 5) == [2, 3]
-        g.connection.commit()
-    shop.database.session.commit()
-    assert shop.stored() == [0, 1, 4]
-    assert caplog.text.count("was not rolled back") == 1
-
-
-@pytest.mark.parametrize("kind", ["session", "driver without a status"])
-def test_other_connections_in_g_keep_the_writes_of_acked_records(broker, shop, tmp_path, kind):
-    def handle(record):
+        if "db" not in g:
+            g.db = shop.connect()
+        is_first.append(g.db is first)
+        insert(g.db, record.offset)
         if record.offset == 2:
-            raise RejectRecord("no funds")
-        insert = f'INSERT INTO "order" VALUES ({record.offset})'
-        g.db.execute(sqlalchemy.text(insert) if kind == "session" else insert)
+            g.db.close()
+        assert record.offset % 2
 
-    with closing(sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)) as raw:
-        plain = SimpleNamespace(execute=raw.execute, commit=raw.commit, rollback=raw.rollback)
-        g.db = sessionmaker(shop.database.engine)() if kind == "session" else plain
-        assert run(broker, handle, 4) == [2]
-        g.db.commit()
-    assert shop.stored() == [0, 1, 3]
+    assert run(broker, handle, 4) == [0, 2]
+    assert is_first == [True, True, True, False]
+    assert shop.stored() == [1, 3, 100]
 
 
-def test_a_session_in_g_is_rolled_back_after_a_failed_commit(broker, shop):
+def test_a_session_on_the_callers_connection_keeps_the_callers_transaction(broker, shop):
     def handle(record):
-        g.db.add(shop.Order(id=max(1, record.offset)))
-        g.db.commit()
-
-    with sessionmaker(shop.database.engine)() as g.db:
-        assert run(broker, handle, 4) == [1]
-    assert shop.stored() == [1, 2, 3]
-
-
-def test_a_failed_call_keeps_the_callers_uncommitted_writes(broker, shop):
-    write(shop, "flush", 100)
-    assert run(broker, lambda record: 1 / record.offset, 2) == [0]
-    shop.database.session.commit()
-    assert shop.stored() == [100]
-
-
-@pytest.mark.parametrize(("commits", "stored"), [(True, [0, 2]), (False, [0, 1, 2])])
-def test_an_async_handler_is_rolled_back_by_the_same_rule(broker, shop, commits, stored):
-    async def handle(record):
-        write(shop, "flush", record.offset)
-        if record.offset == 1:
-            raise RejectRecord("no funds")
-        if commits:
-            shop.database.session.commit()
-
-    async def consume():
-        async with AsyncConsumer("t", bootstrap_servers=broker.address, group_id="g") as consumer:
-            await consumer.run(handle, until_end=True)
-
-    make_topic(broker.address, "t", records=3)
-    asyncio.run(consume())
-    shop.database.session.commit()
-    assert shop.stored() == stored
-
-
-def test_a_transaction_that_has_only_read_is_rolled_back(broker, shop):
-    def handle(record):
-        write(shop, "flush", record.offset)
+        session.query(shop.Item).count()
+        session.add(shop.Item(n=record.offset))
         assert record.offset != 1
-        shop.database.session.commit()
-        shop.database.session.execute(sqlalchemy.text('SELECT * FROM "order"')).all()
 
-    assert run(broker, handle, 3) == [1]
+    with shop.engine.begin() as connection, Session(connection) as session:
+        assert run(broker, handle, 3) == [1]
     assert shop.stored() == [0, 2]
 
 
-def test_a_read_is_no_write_where_the_application_begins_transactions(broker, shop):
-    engine = shop.database.engine
-    engine.dispose()
-    sqlalchemy.event.listen(engine, "connect", lambda one, _: setattr(one, "isolation_level", None))
-    sqlalchemy.event.listen(engine, "begin", lambda one: one.exec_driver_sql("BEGIN"))
-
+def test_a_note_in_its_own_block_outlasts_the_failure(broker, shop):
     def handle(record):
-        if record.offset != 1:
-            write(shop, "flush", record.offset)
-            assert record.offset != 2
-            shop.database.session.commit()
-        shop.database.session.query(shop.Order).count()
-
-    assert run(broker, handle, 4) == [2]
-    assert shop.stored() == [0, 3]
-
-
-@pytest.mark.parametrize(("has_block", "stored"), [(False, []), (True, [0, 1, 2])])
-def test_the_rollback_of_a_second_session_is_reported_once(broker, shop, caplog, has_block, stored):
-    new_session = sessionmaker(shop.database.engine)
-
-    def handle(record):
-        if has_block:
-            with new_session() as session, session.begin():
-                session.add(shop.Order(id=record.offset))
-        else:
-            notes.add(shop.Order(id=record.offset))
-        write(shop, "add", 100)
+        with Session(shop.engine) as notes, notes.begin():
+            notes.add(shop.Item(n=record.offset))
+        shop.session.add(shop.Item(n=100))
         raise RejectRecord("unknown customer")
 
-    with new_session() as notes:
-        assert run(broker, handle, 3) == [0, 1, 2]
-        notes.commit()
-    assert shop.stored() == stored
-    assert caplog.text.count("rolled back in a session that is not Flask's") == (not has_block)
+    assert run(broker, handle, 2) == [0, 1]
+    assert shop.stored() == [0, 1]
 
 
-def test_a_forgotten_session_returns_its_connection(broker, shop):
-    sessions = []
+def test_a_background_threads_session_is_left_alone(broker, shop):
+    has_added, has_run = threading.Event(), threading.Event()
+
+    def never_commit():
+        with Session(shop.engine) as session:
+            session.add(shop.Item(n=1))
+            has_added.set()
+            has_run.wait(WAIT_TIMEOUT_S)
+
+    def handle(_):
+        pool.submit(copy_context().run, never_commit)
+        has_added.wait(WAIT_TIMEOUT_S)
+
+    with ThreadPoolExecutor() as pool:
+        assert run(broker, handle, 1) == []
+        has_run.set()
+    assert shop.stored() == []
+
+
+@pytest.fixture
+def errors(shop, caplog):
+    """The exceptions with which the calls have ended."""
+    caplog.set_level("CRITICAL")  # a logged exception would keep the call's objects alive
+    found = []
+    shop.app.teardown_appcontext(lambda error: error and found.append(repr(error)))
+    yield found
+    gc.collect()  # PyMySQL's streams complain of their closed connection
+
+
+@pytest.mark.parametrize("driver", ["psycopg", PSYCOPG2])
+def test_a_swallowed_error_is_no_success(broker, shop, errors):
+    def handle(record):
+        insert(shop.session.connection().connection, record.offset)
+        with suppress(sa.exc.DataError):
+            shop.session.execute(sa.text(f"SELECT 1 / {record.offset}"))
+
+    assert run(broker, handle, 2) == [0]
+    assert shop.stored() == [1]
+    assert "one of its statements has failed" in str(*errors)
+
+
+@pytest.mark.filterwarnings("ignore:Exception ignored in.*(SSCursor|MySQLResult)")
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("driver", ["psycopg", MYSQL])
+def test_a_result_that_still_streams_fails_its_record(broker, shop, driver, errors, fails):
+    streams = []
 
     def handle(record):
-        if record.offset == 0:
-            sessions.append(sessionmaker(shop.database.engine)())
-            sessions[0].query(shop.Order).count()
-
-    assert run(broker, handle, 2) == []
-    sessions.clear()
-    gc.collect()
-    assert shop.database.engine.pool.checkedout() == 0
-
-
-def test_writes_that_a_failed_flush_has_lost_are_reported(broker, shop, caplog):
-    assert run(broker, lambda record: write(shop, "flush", max(1, record.offset)), 3) == [1]
-    shop.database.session.commit()
-    assert shop.stored() == [2]
-    assert "its uncommitted writes are lost" in caplog.text
-
-
-def test_a_single_thread_keeps_the_callers_objects_after_a_failure(broker, shop):
-    session = shop.database.session
-    g.first = shop.Order(id=100)
-    session.add(g.first)
-    session.commit()
-
-    def handle(record):
-        assert record.offset != 1
-        session.add(shop.Order(id=g.first.id + 1 + record.offset))
-        session.commit()
-
-    assert run(broker, handle, 3) == [1]
-    assert shop.stored() == [100, 101, 103]
-
-
-def test_a_scoped_session_recovers_without_the_applications_teardown(broker, shop):
-    session = scoped_session(sessionmaker(shop.database.engine))
-    teardowns = []
-    shop.app.teardown_appcontext(teardowns.append)
-
-    def handle(record):
-        session.add(shop.Order(id=max(1, record.offset)))
-        session.commit()
-
-    assert run(broker, handle, 4) == [1]
-    assert teardowns == []
-    assert shop.stored() == [1, 2, 3]
-
-
-@pytest.mark.parametrize("is_disconnected", [False, True])
-def test_a_connection_in_g_is_rolled_back_or_dropped(broker, shop, tmp_path, is_disconnected):
-    @shop.app.teardown_appcontext
-    def close(_):
-        if (connection := g.get("connection")) is not None:
-            connection.close()
-
-    def handle(record):
-        if "connection" not in g:
-            g.connection = sqlite3.connect(tmp_path / "shop.db", check_same_thread=False)
-        g.connection.execute('INSERT INTO "order" VALUES (?)', [record.offset])
+        shop.session.add(shop.Item(n=record.offset))
+        shop.session.flush()
+        if driver == "psycopg":
+            cursor = shop.session.connection().connection.cursor()
+            stream = cursor.stream("SELECT generate_series(1, 9)")
+        else:
+            numbers = sa.text("SELECT seq FROM seq_1_to_9")
+            stream = shop.session.execute(numbers, execution_options={"yield_per": 1})
+        next(stream)
         if record.offset == 1:
-            if is_disconnected:
-                g.connection.close()
-            raise ValueError
-        g.connection.commit()
+            streams.append(stream)
+            assert not fails
+        else:
+            assert len(list(stream)) == 8
 
     assert run(broker, handle, 3) == [1]
     assert shop.stored() == [0, 2]
+    assert ("AssertionError" if fails else "still streaming") in str(*errors)
+    with pytest.raises(Exception, match=r"."):  # the rest is not dropped in silence
+        list(streams.pop())

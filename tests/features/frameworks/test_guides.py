@@ -149,17 +149,17 @@ def test_flasks_worker_goes_on_after_a_duplicate_and_a_restart(tmp_path, postgre
     )
     make_topic(broker.address, "sign-ups")
     with (
-        project.running(f"{project.worker} --retry-backoff 0.1"),
+        project.running(f"{project.worker} --retry-backoff 0.1 --reopen-lifespan"),
         BatchProducer(broker.address) as producer,
     ):
         for name in ("anna", "anna", "ben"):
             producer.send("sign-ups", f"{name}@example.com")
         until(lambda: "will become a dead letter" in project.output())
         assert all(line in project.output() for line in project.printed_after(project.worker))
-        until(lambda: "subscribed ben" in project.output())
+        until(lambda: query(url, "SELECT count(*) FROM subscriber") == [2])
         postgres.stop()
         producer.send("sign-ups", "cora@example.com")
         until(lambda: "has paused" in project.output())
         postgres.start()
-        until(lambda: "subscribed cora" in project.output())
-    assert query(url, "SELECT count(*) FROM subscriber") == [3]
+        until(lambda: query(url, "SELECT count(*) FROM subscriber") == [3])
+    assert "AssertionError" not in project.output()
