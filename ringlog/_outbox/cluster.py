@@ -5,8 +5,8 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from ringlog._outbox import position
+from ringlog._outbox.logs import log
 from ringlog._outbox.position import Position
-from ringlog._outbox.problems import log
 from ringlog.client import Admin, BatchProducer, Consumer, errors
 from ringlog.storage.shell import shell_command
 

@@ -25,8 +25,8 @@ import msgspec
 from ringlog._outbox import position, schemas, standby
 from ringlog._outbox.cluster import Cluster
 from ringlog._outbox.database import Database, DatabaseFailed
+from ringlog._outbox.logs import log
 from ringlog._outbox.position import Position
-from ringlog._outbox.problems import REMINDER_MS, log
 from ringlog._outbox.rows import Row
 from ringlog._outbox.table import Identity, Oldest, Table, check_name
 from ringlog.client import errors
@@ -37,6 +37,7 @@ from ringlog.storage.shell import shell_command
 
 BATCH_ROWS = 2_000
 BATCH_BYTES = 4 << 20
+REMINDER_MS = 60_000
 POLL_MS = 50
 MAX_POLL_MS = 1_000
 OUTAGE_RETRY_MS = 500

@@ -9,7 +9,6 @@ from django import db
 from django.apps import apps
 from django.conf import settings
 
-from ringlog._defaults import as_default, is_default
 from ringlog._outbox.database import Connection, Database, DatabaseFailed, Result
 from ringlog._outbox.sql import check_schema
 from ringlog.client.errors import InvalidArgument
@@ -18,13 +17,13 @@ from ringlog.client.network.engine import monotonic_ms
 T = TypeVar("T")
 
 SETTING = "RINGLOG_OUTBOX_DATABASE"
-FROM_SETTING = as_default("default")
-"""The default of `using`, which the setting overrides."""
+FROM_SETTING = ""
+"""The default of `using`, which stands for the alias in the setting."""
 
 
 def outbox_alias(given: str | None = None) -> str:
     """Return the alias that was given, or else that of the setting."""
-    if given and not is_default(given):
+    if given:
         return given
     return str(getattr(settings, SETTING, None) or db.DEFAULT_DB_ALIAS)
 

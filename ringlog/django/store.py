@@ -9,7 +9,7 @@ from typing import Any
 from django.db import Error, connections, transaction
 
 from ringlog._outbox.database import Result
-from ringlog._outbox.problems import log, report
+from ringlog._outbox.logs import log
 from ringlog._outbox.processed_ids import DatabaseStore, no_wait
 from ringlog._outbox.sql import is_write
 from ringlog.client.errors import InvalidArgument
@@ -99,15 +99,20 @@ class DjangoStore(DatabaseStore):
             for alias in connections:
                 if alias != self._using:
                     with suppress(Exception):  # an unused alias may lack its driver or library
-                        stack.enter_context(_wrapped(connections[alias], self._note))
+                        stack.enter_context(_wrapped(connections[alias], self._refuse_write))
             yield
 
-    def _note(self, execute: Callable[..., object], statement: object, *others: Any) -> object:  # noqa: ANN401 Django has no types
+    def _refuse_write(
+        self,
+        execute: Callable[..., object],
+        statement: object,
+        *others: Any,  # noqa: ANN401 Django has no types
+    ) -> object:
         if is_write(statement):
             alias = others[-1]["connection"].alias
-            report(
-                f"an idempotent handler wrote to the database {alias!r}, but its store commits in "
-                f"{self._using!r}, so a retry can repeat those writes",
+            raise InvalidArgument(
+                f"an idempotent handler writes to the database {alias!r}, but its store commits in "
+                f"{self._using!r}, so a retry would repeat those writes",
                 hint=f"pass using={alias!r} to DjangoStore, or set {SETTING}",
             )
         return execute(statement, *others)

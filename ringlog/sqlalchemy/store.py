@@ -11,16 +11,16 @@ from sqlalchemy import Connection, MetaData, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from ringlog._outbox.database import Result
-from ringlog._outbox.problems import report
 from ringlog._outbox.processed_ids import TABLE, DatabaseStore, no_wait, rolled_back_error
 from ringlog._outbox.sql import qualified
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.config import check_function
+from ringlog.client.runtime.handler_context import UnusableSetUp
 from ringlog.idempotency import DEFAULT_TTL_MS
 from ringlog.sqlalchemy.scopes import ScopeWatch, watching_scope
 from ringlog.sqlalchemy.tables import processed_table
-from ringlog.sqlalchemy.transactions import AUTOCOMMIT_HINT, commits_at_once, name_of, writes_of
+from ringlog.sqlalchemy.transactions import AUTOCOMMIT_HINT, has_autocommit, name_of, writes_of
 
 if TYPE_CHECKING:  # the import needs greenlet
     from sqlalchemy.ext.asyncio import AsyncSession  # noqa: F401 used in a quoted base class
@@ -135,14 +135,13 @@ class _SessionStore(DatabaseStore, Generic[S]):
 
     def begin(self, message_id: str) -> bool:
         """See `Store.begin`."""
-        is_new = super().begin(message_id)
-        if commits_at_once(connection := self._connection()):
-            report(
-                f"the store's connection to {name_of(connection)} has autocommit, so the writes of "
-                "a failed call stay, and its retry repeats them",
+        if has_autocommit(connection := self._connection(), self._table):
+            raise UnusableSetUp(
+                f"the store's connection to {name_of(connection)} has autocommit, so a retry would "
+                "repeat the writes of a failed call",
                 hint=AUTOCOMMIT_HINT,
             )
-        return is_new
+        return super().begin(message_id)
 
     def _finish_writes(self) -> None:
         call = self._call()
@@ -151,9 +150,9 @@ class _SessionStore(DatabaseStore, Generic[S]):
         call.blocking.flush()
         for other in writes_of(call.transaction).of_application:
             if other is not own and not call.blocking.twophase:
-                report(
+                raise InvalidArgument(
                     f"an idempotent handler wrote to {name_of(other)}, which commits apart from "
-                    "the store's ids, so a crash can lose or repeat those writes",
+                    "the store's ids, so a crash could lose or repeat those writes",
                     hint=f"bind the table {TABLE} to that engine",
                 )
 

@@ -8,20 +8,17 @@ not matter. A session does not say where it has written, so its statements are o
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary, WeakSet
 
-from sqlalchemy import Connection, event
+from sqlalchemy import Connection, Table, event, false, null, select
 from sqlalchemy.orm import Session, SessionTransaction
 
-from ringlog._outbox.problems import report
 from ringlog._outbox.sql import ROWS_TABLE, is_write
+from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.db_drivers import has_no_transaction
 
 AUTOCOMMIT_HINT = (
     "use an engine without autocommit, such as "
     'engine.execution_options(isolation_level="SERIALIZABLE")'
 )
-
-_MYSQL_IN_TRANSACTION = 1
-"""A bit of the server's status."""
-_LIBPQ_IDLE = 0
 
 
 @dataclass
@@ -29,8 +26,6 @@ class Writes:
     """The connections on which a session's transaction has written."""
 
     has_any: bool = False
-    needs_commit: bool = False
-    """False while autocommit has stored every write."""
     of_application: WeakSet[Connection] = field(default_factory=WeakSet)
     of_outbox: WeakSet[Connection] = field(default_factory=WeakSet)
 
@@ -62,43 +57,42 @@ def _may_split(session: Session) -> bool:
 def _note_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
     if is_write(statement) and (writes := _of_connection.get(connection)) is not None:
         writes.has_any = True
-        writes.needs_commit = writes.needs_commit or not commits_at_once(connection)
-        is_row = f"{ROWS_TABLE} (uuid," in statement
+        is_row = f"{ROWS_TABLE} (" in statement
         (writes.of_outbox if is_row else writes.of_application).add(connection)
 
 
-@event.listens_for(Session, "after_commit")
+@event.listens_for(Session, "before_commit")
 def _check_rows(session: Session) -> None:
-    """Report an outbox row whose database has none of the transaction's other writes."""
+    """Refuse an outbox row whose database has none of the transaction's other writes."""
     transaction = session.get_transaction()
     writes = None if transaction is None else _of_transaction.get(transaction)
     if writes is None or not writes.of_outbox or session.twophase:
         return
-    if writes.of_application.isdisjoint(writes.of_outbox) and not session.in_nested_transaction():
+    if session.in_nested_transaction():
+        return  # only a savepoint ends
+    session.flush()  # the commit's own flush comes after this event
+    if writes.of_application.isdisjoint(writes.of_outbox):
         for other in writes.of_application:
-            report(
-                f"an outbox row was committed apart from its session's writes to {name_of(other)}, "
-                "so a crash can leave either without the other",
+            raise InvalidArgument(
+                f"an outbox row would commit apart from its session's writes to {name_of(other)}, "
+                "so a crash could leave either without the other",
                 hint=f"bind the table {ROWS_TABLE} to that engine, and run a relay there",
             )
 
 
-def commits_at_once(connection: Connection) -> bool:
-    """Return True if the connection has no database transaction, just after a write.
+def has_autocommit(connection: Connection, table: Table) -> bool:
+    """Return True if a write to `table` would commit at once. This changes no row.
 
     The driver is asked, because a `creator` or `connect_args` can turn autocommit on without
     SQLAlchemy's knowledge, and a listener can begin a transaction in spite of autocommit.
     """
     driver = connection.connection.driver_connection
-    if (is_open := getattr(driver, "in_transaction", None)) is not None:  # SQLite, MySQL Connector
-        return not is_open
-    if (ask := getattr(driver, "is_in_transaction", None)) is not None:  # asyncpg
-        return not ask()
-    if (status := getattr(getattr(driver, "info", None), "transaction_status", None)) is not None:
-        return bool(status == _LIBPQ_IDLE)  # psycopg
-    if (ask := getattr(driver, "get_autocommit", None)) is not None:  # other MySQL drivers
-        return bool(ask()) and not getattr(driver, "server_status", 0) & _MYSQL_IN_TRANSACTION
-    return getattr(driver, "autocommit", False) is True
+    if getattr(driver, "autocommit", None) is False or not has_no_transaction(driver):
+        return False
+    # Some drivers begin only at the first write. The application's role may lack other rights.
+    nothing = select(*(null().label(one.name) for one in table.columns)).where(false())
+    connection.execute(table.insert().from_select(table.columns.keys(), nothing))
+    return has_no_transaction(driver)
 
 
 def name_of(connection: Connection) -> str:

@@ -120,8 +120,10 @@ SQLITE = {"ENGINE": "django.db.backends.sqlite3", "OPTIONS": {"transaction_mode"
 DATABASES = {"default": SQLITE | {"NAME": "shop.db"}}
 """
 DJANGO_HANDLER = """
+from django.db import transaction
 from ringlog.django import outbox
 
+@transaction.atomic
 def book(value: int):
     outbox.send("payments", str(value))
 """

@@ -4,7 +4,7 @@ from contextlib import closing
 
 import pytest
 
-from ringlog._outbox import problems
+from ringlog._outbox import rows
 from ringlog.testing import LocalBroker
 from tests.features.outbox.shop import Shop
 
@@ -32,9 +32,8 @@ def small_shop(tmp_path):
 
 
 @pytest.fixture
-def reported(caplog, monkeypatch):
-    """Returns the errors that the outbox has logged, even if an earlier test had the same cause."""
-    monkeypatch.setattr(problems, "_next_ms", {})
+def reported(caplog):
+    """Returns the errors that the outbox has logged."""
     return lambda: [
         one.getMessage()
         for one in caplog.records
@@ -43,8 +42,8 @@ def reported(caplog, monkeypatch):
 
 
 @pytest.fixture(autouse=True)
-def nothing_logged_yet(monkeypatch):
-    monkeypatch.setattr(problems, "_logged", set())
+def nothing_logged_yet():
+    rows._warn_of_tracing.cache_clear()
 
 
 @pytest.fixture

@@ -30,7 +30,7 @@ from ringlog.testing import LocalBroker
 class InTestCase(TestCase):
     def test_relay_sees_the_rows_of_the_test(self):
         call_command("makemigrations", "--check")
-        with LocalBroker(redirect=True) as broker:
+        with LocalBroker() as broker:
             broker.create_topic("orders")
             outbox.send("Orders", "to a topic that is missing")
             outbox.send("orders", {"id": gettext_lazy("one")}, key=7, headers={"trace": "a"})
@@ -73,14 +73,16 @@ class InTestCase(TestCase):
             names.add(getattr(tenant, "name", None))
             return execute(*others)
 
-        with LocalBroker(redirect=True), connection.execute_wrapper(choose_schema):
+        with LocalBroker(), connection.execute_wrapper(choose_schema):
             call_command("ringlog_relay", "--until-end")
         self.assertEqual(names, {"north"})
 
 class WithTransactions(TransactionTestCase):
     def test_send_is_one_query(self):
-        with self.assertNumQueries(1):
+        with transaction.atomic(), self.assertNumQueries(1):
             outbox.send("orders", 1)
+        self.assertRaisesRegex(InvalidArgument, "needs a transaction", outbox.send, "orders", 2)
+        self.assertEqual(OutboxRow.objects.count(), 1)
 
     def test_handler_that_closes_its_connection_is_told(self):
         if connection.vendor != "sqlite":  # Django never closes a database in memory
@@ -160,7 +162,7 @@ from django.core import checks
 from django.core.management import call_command
 from django.db import connection, connections, transaction
 from django.test import SimpleTestCase, override_settings
-from ringlog.client import Consumer, Record, RejectRecord
+from ringlog.client import Consumer, InvalidArgument, Record, RejectRecord
 from ringlog.django import DjangoStore, outbox
 from ringlog.django.models import OutboxRow
 from ringlog.idempotency import idempotent
@@ -174,9 +176,8 @@ class Router:
     def db_for_write(self, model, **hints):
         return "orders"
 
-with case.assertLogs("ringlog.outbox", "ERROR") as logs, transaction.atomic("orders"):
+with case.assertRaisesRegex(InvalidArgument, "using='orders'"), transaction.atomic("orders"):
     outbox.send("first", 1)
-assert "using='orders'" in logs.output[0]
 with override_settings(DATABASE_ROUTERS=[Router()]):
     assert [one.id for one in checks.run_checks()] == ["ringlog.I001"]
     call_command("check", "--fail-level=WARNING")
@@ -185,19 +186,20 @@ with override_settings(DATABASE_ROUTERS=[Router()]):
         assert OutboxRow.objects.using("orders").count() == 1
         transaction.set_rollback(True, "orders")
     book = idempotent(DjangoStore(), name="book")(lambda one: Group.objects.create(name=one.topic))
-    with case.assertLogs("ringlog.outbox", "ERROR") as logs:
+    with case.assertRaisesRegex(InvalidArgument, "using='orders' to DjangoStore"):
         book(Record(topic="first"))
-    assert "using='orders' to DjangoStore" in logs.output[0]
+    assert not Group.objects.using("orders").exists()
     with override_settings(RINGLOG_OUTBOX_DATABASE="orders"), case.assertNoLogs("ringlog.outbox"):
         assert checks.run_checks() == []
         book(Record(topic="second"))
         with transaction.atomic("orders"):
             outbox.send("second", 1)
             transaction.set_rollback(True, "orders")
-        outbox.send("without-a-transaction", 1)
+        with transaction.atomic("orders"):
+            outbox.send("committed", 1)
 with override_settings(RINGLOG_OUTBOX_DATABASE="missing"):
     assert [one.id for one in checks.run_checks()] == ["ringlog.E001"]
-assert [OutboxRow.objects.using(alias).count() for alias in connections] == [1, 1]
+assert [OutboxRow.objects.using(alias).count() for alias in connections] == [0, 1]
 
 # As a receiver of `connection_created` does, when a handler first uses another database.
 own = lambda execute, *others: execute(*others)
@@ -274,6 +276,7 @@ from django.core import checks
 from django.core.management import call_command
 from django.db import transaction
 from django.test import SimpleTestCase, override_settings
+from ringlog.client import InvalidArgument
 from ringlog.django import outbox
 from ringlog.django.models import OutboxRow
 
@@ -306,17 +309,15 @@ with override_settings(DATABASE_ROUTERS=[Router("orders")]):
             send_in_both_transactions()
     assert [one.id for one in checks.run_checks()] == ["ringlog.I002"]
     call_command("check", "--fail-level=WARNING")
-    with case.assertLogs("ringlog.outbox", "ERROR") as logs:
-        send_in_both_transactions()
-        send_in_both_transactions()
-    (error,) = logs.output
-    assert "RINGLOG_OUTBOX_DATABASE" in error
-assert OutboxRow.objects.using("default").count() == 4
+    for _ in range(2):
+        with case.assertRaisesRegex(InvalidArgument, "RINGLOG_OUTBOX_DATABASE"):
+            send_in_both_transactions()
+assert OutboxRow.objects.using("default").count() == 2
 """
 
 
 @pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
-def test_routers_that_write_elsewhere_are_reported_once(manage, tmp_path):
+def test_routers_that_write_elsewhere_need_a_named_database(manage, tmp_path):
     second = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{tmp_path}/orders.db"}
     with (tmp_path / "settings.py").open("a") as settings:
         settings.write(f"DATABASES['orders'] = {second}\n")

@@ -11,7 +11,7 @@ from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import Session, sessionmaker
 
-from ringlog.client import InvalidArgument, Record, RinglogError
+from ringlog.client import AsyncConsumer, Consumer, InvalidArgument, Record, RinglogError
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, SQLAlchemyStore
 from tests.features.outbox.shop import Account, Base, Shop, outbox
@@ -64,14 +64,6 @@ def test_store_on_mariadb_without_found_rows(shop):
     engine = sa.create_engine("mysql+pymysql://", creator=lambda: pymysql.connect(**place))
     check_store_on(shop, engine)
 
-    # With autocommit, a failed call leaves its claim behind, and the retry must renew that claim.
-    engine = engine.execution_options(isolation_level="AUTOCOMMIT")
-    results = [False, False, True]
-    store = SQLAlchemyStore(sessionmaker(engine), Base.metadata)
-    book = idempotent(store, name="retried")(lambda _: results.pop(0))
-    assert [book(RECORD) for _ in range(4)] == [False, False, True, True]
-    engine.dispose()
-
 
 def test_store_with_a_driver_that_counts_no_rows(small_shop):
     class Cursor(sqlite3.Cursor):
@@ -86,49 +78,75 @@ def test_store_with_a_driver_that_counts_no_rows(small_shop):
 
 
 @pytest.mark.parametrize("how", ["option", "driver"])
-def test_autocommit_is_reported_and_records_no_id_without_the_writes(shop, reported, how):
+def test_autocommit_is_refused_before_any_write(shop, how):
     hidden = {"isolation_level": None} if "sqlite" in shop.url else {"autocommit": True}
     options = {"isolation_level": "AUTOCOMMIT"} if how == "option" else {"connect_args": hidden}
     engine = sa.create_engine(shop.url, **options)
     store = SQLAlchemyStore(sessionmaker(engine), Base.metadata)
-    shop.sql("INSERT INTO account VALUES (1, 0)")
-    with pytest.raises(sa.exc.IntegrityError):
-        idempotent(store, name="book")(lambda _: store.session.add(Account(id=1)))(RECORD)
-    assert processed(shop) == 0
-    with engine.begin() as connection:
-        outbox.send(connection, "orders", 1)
-        outbox.send(connection, "orders", 2)
-    of_store, of_send = reported()
-    assert "has autocommit" in of_store
-    assert "published even after a rollback" in of_send
+    with pytest.raises(InvalidArgument, match="has autocommit"):
+        idempotent(store, name="book")(lambda _: pytest.fail("it was called"))(RECORD)
+    with Session(engine) as session:
+        session.add(Account(id=1))
+        with pytest.raises(InvalidArgument, match="published even after a rollback"):
+            outbox.send(session, "orders", 1)
+    assert (shop.sql("SELECT id FROM ringlog_processed"), accounts(shop)) == ([], [])
 
     remedy = engine.execution_options(isolation_level="SERIALIZABLE")
     with remedy.connect() as connection:
         outbox.send(connection, "rolled-back", 1)
-    assert (len(reported()), shop.waiting()) == (2, ["orders"] * 2)
+    assert shop.waiting() == []
     engine.dispose()
 
 
 @pytest.mark.parametrize("database_url", ["sqlite", "postgresql"], indirect=True)
-def test_autocommit_of_async_drivers(shop, reported):
+def test_autocommit_of_async_drivers(shop):
     async def send(topic, **options):
         engine = create_async_engine(shop.async_url, **options)
-        async with engine.begin() as connection:
-            await AsyncOutbox(Base.metadata).send(connection, topic, 1)
-        await engine.dispose()
+        try:
+            async with engine.begin() as connection:
+                await AsyncOutbox(Base.metadata).send(connection, topic, 1)
+        finally:
+            await engine.dispose()
 
     asyncio.run(send("right"))
-    asyncio.run(send("wrong", isolation_level="AUTOCOMMIT"))
-    (error,) = reported()
-    assert "'wrong'" in error
+    with pytest.raises(InvalidArgument, match="has autocommit"):
+        asyncio.run(send("wrong", isolation_level="AUTOCOMMIT"))
+    assert shop.waiting() == ["right"]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_store_with_autocommit_ends_the_run_and_uses_no_attempt(small_shop, local, is_async):
+    local.produce("orders", "one")
+    settings = {"group_id": "g", "max_attempts": 1}
+
+    async def run_async():
+        engine = create_async_engine(small_shop.async_url, isolation_level="AUTOCOMMIT")
+        store = AsyncSQLAlchemyStore(async_sessionmaker(engine), Base.metadata)
+        try:
+            async with AsyncConsumer("orders", **settings) as consumer:
+                await consumer.run(idempotent(store, name="a")(asyncio.sleep), until_end=True)
+        finally:
+            await engine.dispose()
+
+    def run():
+        engine = small_shop.engine.execution_options(isolation_level="AUTOCOMMIT")
+        store = SQLAlchemyStore(sessionmaker(engine), Base.metadata)
+        with Consumer("orders", **settings) as consumer:
+            consumer.run(idempotent(store, name="a")(lambda _: None), until_end=True)
+
+    with pytest.raises(InvalidArgument, match="has autocommit"):
+        asyncio.run(run_async()) if is_async else run()
+    attempts = []
+    with Consumer("orders", **settings) as consumer:
+        consumer.run(lambda record: attempts.append(record.attempt), until_end=True)
+    assert attempts == [1]
 
 
 @pytest.fixture
-def in_flask(small_shop, request):
+def in_flask(small_shop):
     """Returns an idempotent handler that calls `use` in a context of its own, and then `after`."""
     app = flask.Flask("shop")
     app.config["SQLALCHEMY_DATABASE_URI"] = small_shop.url
-    app.config["SQLALCHEMY_ENGINE_OPTIONS"] = getattr(request, "param", {})
     db = SQLAlchemy(app)
     store = SQLAlchemyStore(db.session, Base.metadata)
     small_shop.sql("INSERT INTO account VALUES (1, 0)")
@@ -165,17 +183,19 @@ def change(session):
         lambda session: setattr(session.get(Account, 1), "version", 1),
         lambda session: session.delete(session.get(Account, 1)),
         change,
+        lambda session: change(session) and session.commit(),
     ],
 )
 def test_write_in_a_nested_context_fails_the_call(in_flask, small_shop, write):
     with pytest.raises(InvalidArgument, match=r"another session.*store\.session"):
         in_flask(write)(RECORD)
+    assert small_shop.sql("SELECT version FROM account") == [0]
     assert processed(small_shop) == 0
 
 
-def test_nested_context_may_read(in_flask, small_shop, reported):
+def test_nested_context_may_read(in_flask, small_shop):
     assert in_flask(lambda session: session.get(Account, 1))(RECORD)
-    assert (processed(small_shop), reported()) == (1, [])
+    assert processed(small_shop) == 1
 
 
 def change_and_merge(session, account):
@@ -198,12 +218,10 @@ def add_in_place_of_own(session, account):
         (lambda session: setattr(load(session), "version", 0), lambda *_: None, 0),
     ],
 )
-def test_object_of_a_nested_context_that_loses_no_write(
-    in_flask, small_shop, reported, use, after, version
-):
+def test_object_of_a_nested_context_that_loses_no_write(in_flask, small_shop, use, after, version):
     assert in_flask(use, after)(RECORD)
     assert small_shop.sql("SELECT version FROM account") == [version]
-    assert (processed(small_shop), reported()) == (1, [])
+    assert processed(small_shop) == 1
 
 
 def test_nested_context_may_roll_back(in_flask, small_shop):
@@ -211,14 +229,8 @@ def test_nested_context_may_roll_back(in_flask, small_shop):
     assert processed(small_shop) == 1
 
 
-@pytest.mark.parametrize("in_flask", [{"isolation_level": "AUTOCOMMIT"}], indirect=True)
-def test_nested_context_with_autocommit_needs_no_commit(in_flask, small_shop):
-    assert in_flask(lambda session: session.execute(sa.insert(Account).values(id=2)))(RECORD)
-    assert (accounts(small_shop), processed(small_shop)) == ([1, 2], 1)
-
-
 @pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
-def test_rollback_and_running_task_are_reported_and_fail_no_call(shop, reported):
+def test_running_task_fails_the_call_and_cannot_commit_later(shop):
     engine = create_async_engine(shop.async_url)
     scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
     store = AsyncSQLAlchemyStore(scoped, Base.metadata)
@@ -227,12 +239,11 @@ def test_rollback_and_running_task_are_reported_and_fail_no_call(shop, reported)
     tasks = []
 
     async def save():
-        await scoped.execute(sa.insert(Account).values(id=1))
-        await scoped.rollback()
         await scoped.execute(sa.insert(Account).values(id=2))
         has_written.set()
         await has_returned.wait()
-        await scoped.commit()
+        with pytest.raises(InvalidArgument, match="another session"):
+            await scoped.commit()
         await scoped.remove()
 
     @idempotent(store)
@@ -241,16 +252,14 @@ def test_rollback_and_running_task_are_reported_and_fail_no_call(shop, reported)
         await has_written.wait()
 
     async def main():
-        assert await book(RECORD)
+        with pytest.raises(InvalidArgument, match="another session"):
+            await book(RECORD)
         has_returned.set()
         await tasks[0]
         await engine.dispose()
 
     asyncio.run(main())
-    assert (accounts(shop), processed(shop)) == ([2], 1)
-    of_rollback, of_task = reported()
-    assert "was rolled back" in of_rollback
-    assert "can be lost" in of_task
+    assert (accounts(shop), processed(shop)) == ([], 0)
 
 
 def test_finished_task_that_leaves_its_session_open_fails_the_call(small_shop):
@@ -279,7 +288,7 @@ def test_session_with_one_bind_gets_no_listener_for_its_statements(small_shop):
 
 
 @pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
-def test_child_task_must_commit_its_own_session(shop, reported):
+def test_child_task_may_not_write_to_its_own_session(shop):
     engine = create_async_engine(shop.async_url)
     scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
     store = AsyncSQLAlchemyStore(scoped, Base.metadata)
@@ -299,13 +308,12 @@ def test_child_task_must_commit_its_own_session(shop, reported):
     async def main():
         with pytest.raises(InvalidArgument, match="another session"):
             await book(RECORD)
-        assert await book(Record(topic="orders", offset=2))
+        with pytest.raises(InvalidArgument, match="another session"):
+            await book(Record(topic="orders", offset=2))
         await engine.dispose()
 
     asyncio.run(main())
-    assert (accounts(shop), processed(shop)) == ([2], 1)
-    (error,) = reported()
-    assert "a retry repeats those writes" in error
+    assert (accounts(shop), processed(shop)) == ([], 0)
 
 
 def test_failed_flush_that_the_handler_swallows_is_not_a_success(small_shop):
@@ -328,25 +336,26 @@ def second(tmp_path):
         yield shop
 
 
-def test_writes_to_another_bind_are_reported(small_shop, second, reported):
+def test_writes_to_another_bind_are_refused(small_shop, second):
     sessions = sessionmaker(small_shop.engine, binds={Account: second.engine})
     with sessions.begin() as session:
         session.get(Account, 1)
         outbox.send(session, "orders", "after a read")
-    assert reported() == []
-    with sessions.begin() as session:
-        outbox.send(session, "orders", "before a write")
-        session.add(Account(id=1))
+    session = sessions()
+    outbox.send(session, "orders", "before a write")
+    session.add(Account(id=1))
+    with (
+        session,
+        pytest.raises(InvalidArgument, match=r"second\.db.*bind the table ringlog_outbox"),
+    ):
+        session.commit()
     store = SQLAlchemyStore(sessions, Base.metadata)
-    idempotent(store, name="book")(lambda _: store.session.add(Account(id=2)))(RECORD)
-    of_send, of_store = reported()
-    assert "second.db" in of_send
-    assert "bind the table ringlog_outbox" in of_send
-    assert "bind the table ringlog_processed" in of_store
-    assert small_shop.waiting() == ["orders"] * 2
+    with pytest.raises(InvalidArgument, match="bind the table ringlog_processed"):
+        idempotent(store, name="book")(lambda _: store.session.add(Account(id=2)))(RECORD)
+    assert (small_shop.waiting(), processed(small_shop), accounts(second)) == (["orders"], 0, [])
 
 
-def test_session_that_reads_from_a_replica(small_shop, second, reported):
+def test_session_that_reads_from_a_replica(small_shop, second):
     class Splitting(Session):
         def get_bind(self, mapper=None, clause=None, **_):
             return second.engine if isinstance(clause, sa.Select) else small_shop.engine
@@ -361,4 +370,3 @@ def test_session_that_reads_from_a_replica(small_shop, second, reported):
 
     assert [book(RECORD), book(RECORD)] == [True, True]
     assert (accounts(small_shop), processed(small_shop), processed(second)) == ([1], 1, 0)
-    assert reported() == []

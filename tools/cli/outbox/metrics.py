@@ -6,7 +6,7 @@ from contextlib import closing, contextmanager
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from ringlog._outbox.problems import log
+from ringlog._outbox.logs import log
 from ringlog._outbox.relay import Relay
 from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.broker.metrics.listener import MetricsListener

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from queue import Empty, SimpleQueue
 
-from ringlog._outbox.problems import log
+from ringlog._outbox.logs import log
 from ringlog._outbox.relay import Relay
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.worker.log_format import log_to_stderr

@@ -5,7 +5,7 @@ from typing import Any
 
 from django import db
 
-from ringlog._outbox.problems import log
+from ringlog._outbox.logs import log
 from ringlog._outbox.relay import Relay
 from ringlog.client.errors import InvalidArgument
 from ringlog.django.database import DjangoDatabase, is_in_atomic_block

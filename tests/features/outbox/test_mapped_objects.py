@@ -1,7 +1,6 @@
-"""A new object's event has its generated columns, and no row that the flush has let it load."""
+"""A mapped object's event has its columns, and no row that the program has not asked for."""
 
 import asyncio
-import copy
 import dataclasses
 import json
 from types import SimpleNamespace
@@ -76,19 +75,18 @@ def all_fields(order):
     return json.dumps(dataclasses.asdict(order))
 
 
-def loaded_fields(order):
-    return json.dumps({name: one for name, one in vars(order).items() if name[0] != "_"})
+ORDER = {"id": 1, "user_id": 1, "state": "new"}
 
 
-ORDER = {"id": 1, "user_id": 1, "state": "new", "user": None}
-
-
-@pytest.mark.parametrize("serializer", ["json", JsonSerializer(), all_fields])
+@pytest.mark.parametrize("serializer", ["json", JsonSerializer()])
 @pytest.mark.parametrize("lazy", ["select", "joined", "selectin", "raise"])
 @pytest.mark.parametrize("has_list", [False, True])
-def test_related_row_is_not_published(open_shop, serializer, lazy, has_list):
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_related_row_is_not_published(open_shop, serializer, lazy, has_list, is_stored):
     shop = open_shop(has_list=has_list, lazy=lazy)
     order = add_order(shop)
+    if is_stored:
+        shop.session.commit()
     assert shop.event_of(order, value_serializer=serializer) == ORDER
     assert not shop.session.dirty
     if lazy != "raise":
@@ -108,26 +106,42 @@ def test_objects_inside_another_value(open_shop):
 def test_new_parent_loads_no_children(open_shop):
     shop = open_shop(has_list=True)
     shop.session.add_all([user := shop.User(2, ""), order := shop.Order(user_id=2)])
-    assert shop.event_of(user)["orders"] == []
+    assert shop.event_of(user) == {"id": 2, "password_hash": ""}
     assert user.orders == [order]
 
 
-def test_subquery_and_deferred_column_load_nothing(open_shop):
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_function_gets_only_the_related_rows_that_the_program_has_loaded(open_shop, is_stored):
     shop = open_shop()
-    users = shop.User.__table__
-    query = sa.select(users.c.password_hash).where(users.c.id == shop.Order.user_id)
-    shop.Order.hash = orm.column_property(query.scalar_subquery())
-    shop.Order.note = mapped_column(sa.String, deferred=True, deferred_raiseload=True)
-    shop.session.execute(sa.text("ALTER TABLE orders ADD note VARCHAR"))
     order = add_order(shop)
-    assert shop.event_of(order, value_serializer=loaded_fields) == {
-        "id": 1,
-        "user_id": 1,
-        "state": "new",
-    }
-    assert order.hash == SECRET
-    event = shop.event_of([add_order(shop)], value_serializer=state_hash_and_note)
-    assert event == ["new", None, None]
+    if is_stored:
+        shop.session.commit()
+    with pytest.raises(SerializationFailed, match=r"related rows of Order\.user"):
+        shop.event_of(order, value_serializer=all_fields)
+    assert shop.session.scalars(EVENTS).all() == []
+    assert order.user.id == 1
+    assert shop.event_of(order, value_serializer=all_fields)["user"]["id"] == 1
+
+
+def test_plain_class_is_sent_as_its_columns_without_a_subquery(open_shop):
+    class Plain:
+        pass
+
+    shop = open_shop()
+    orders, users = shop.Order.__table__, shop.User.__table__
+    query = sa.select(users.c.password_hash).where(users.c.id == orders.c.user_id)
+    properties = {"hash": orm.column_property(query.scalar_subquery())}
+    orm.registry().map_imperatively(Plain, orders, properties=properties)
+    add_order(shop)
+    assert shop.event_of(shop.session.query(Plain).one()) == ORDER
+
+
+def test_deleted_object_is_sent_with_its_columns(open_shop):
+    shop = open_shop()
+    order = add_order(shop)
+    shop.session.commit()
+    shop.session.delete(order)
+    assert shop.event_of(order) == ORDER
 
 
 def test_subclass_has_the_generated_columns_of_both_tables(open_shop):
@@ -143,91 +157,11 @@ def test_subclass_has_the_generated_columns_of_both_tables(open_shop):
     assert shop.event_of([gift]) == [ORDER | {"paper": "red"}]
 
 
-def state_hash_and_note(orders):
-    return json.dumps([orders[0].state, orders[0].hash, orders[0].note])
-
-
-def test_row_that_a_flush_listener_attaches_is_not_published(open_shop):
-    shop = open_shop()
-    user = shop.session.get(shop.User, 1)
-    order = add_order(shop)
-    sa.event.listen(shop.session, "before_flush", lambda *_: setattr(order, "user", user))
-    assert shop.event_of(order) == ORDER
-    assert vars(order)["user"] is user
-
-
-@pytest.mark.parametrize("how", ["assigned", "flushed", "load_on_pending"])
-def test_row_that_the_application_asks_for_is_published(open_shop, how):
-    shop = open_shop(load_on_pending=how == "load_on_pending")
-    user = shop.session.get(shop.User, 1)
-    order = add_order(shop)
-    if how == "assigned":
-        order.user = user
-    if how == "flushed":
-        shop.session.flush()
-    assert shop.event_of(order)["user"] == {"id": 1, "password_hash": SECRET}
-
-
-def test_new_rows_that_a_stored_object_loads_are_ordinary_rows(open_shop):
-    def owners(value):
-        return json.dumps([order.user and order.user.id for order in value["user"].orders])
-
-    shop = open_shop(has_list=True)
-    user = shop.session.get(shop.User, 1)
-    _order = add_order(shop)
-    assert shop.event_of({"user": user}, value_serializer=owners) == [1]
-
-
-def test_serializer_that_fails_without_the_related_row_gets_it(open_shop, caplog):
-    shop = open_shop()
-    for _ in range(2):
-        assert shop.event_of(add_order(shop), value_serializer=lambda one: b"%d" % one.user.id) == 1
-    (warning,) = caplog.messages
-    assert "call session.flush() before send" in warning
-
-    # A second call would miss the orders that the first has taken.
-    orders = iter([add_order(shop), add_order(shop)])
-    with pytest.raises(SerializationFailed):
-        shop.event_of(orders, value_serializer=lambda rest: str([one.user.id for one in rest]))
-
-
-@pytest.mark.parametrize("wrap", [lambda one: {"ids": [one]}, lambda one: SimpleNamespace(ids=one)])
-def test_a_used_iterator_inside_the_value_gives_no_shortened_event(open_shop, wrap):
-    def serialize(value):
-        return json.dumps(value, default=lambda one: getattr(one, "__dict__", None) or list(one))
-
-    shop = open_shop()
-    orders = [add_order(shop), add_order(shop)]
-    with pytest.raises(SerializationFailed):
-        shop.event_of(wrap(one.user.id for one in orders), value_serializer=serialize)
-
-
-def test_an_empty_relationship_is_reported_once(open_shop, caplog):
-    shop = open_shop()
-    shop.event_of(add_order(shop), value_serializer=lambda one: b"%d" % one.id)
-    assert caplog.messages == []
-    for _ in range(2):
-        assert shop.event_of(add_order(shop))["user"] is None
-    (warning,) = caplog.messages
-    assert "has an empty relationship" in warning
-
-
 def test_an_expression_of_the_objects_own_columns_is_published(open_shop):
     shop = open_shop()
     shop.Order.twice = orm.column_property(shop.Order.user_id * 2)
     assert shop.event_of(add_order(shop), value_serializer=lambda one: b"%d" % one.twice) == 2
     assert shop.event_of([add_order(shop)], value_serializer=lambda new: str(new[0].twice)) == 2
-
-
-def test_a_copied_state_has_none_of_ringlogs_loaders(open_shop):
-    """A serializer that pickles the object copies its state in the same way."""
-
-    def loaders(order):
-        state = copy.deepcopy(sa.inspect(order).__getstate__()["callables"])
-        return json.dumps([type(state).__name__, *state])
-
-    shop = open_shop()
-    assert shop.event_of(add_order(shop), value_serializer=loaders) == ["dict"]
 
 
 @pytest.mark.parametrize("make", [mock.Mock, mock.MagicMock])
@@ -256,10 +190,8 @@ def test_sqlmodel_in_its_own_async_session():
     class Purchase(Base, table=True):
         id: int | None = sqlmodel.Field(default=None, primary_key=True)
         buyer_id: int = sqlmodel.Field(foreign_key="buyer.id")
+        pin: str = sqlmodel.Field(default="1234", exclude=True)
         buyer: Buyer = sqlmodel.Relationship()
-
-    def with_buyer(one):
-        return json.dumps(one.model_dump() | {"buyer": one.buyer and one.buyer.model_dump()})
 
     outbox = AsyncOutbox(Base.metadata)
 
@@ -272,7 +204,7 @@ def test_sqlmodel_in_its_own_async_session():
             session.add(Buyer(id=1, password_hash=SECRET))
             for given in (session, scoped):
                 session.add(purchase := Purchase(buyer_id=1))
-                await outbox.send(given, "orders", purchase, value_serializer=with_buyer)
+                await outbox.send(given, "orders", purchase)
             for wrong in (sessions, session.sync_session):
                 with pytest.raises(InvalidArgument, match="not an AsyncSession"):
                     await outbox.send(wrong, "orders", "never committed")
@@ -280,4 +212,4 @@ def test_sqlmodel_in_its_own_async_session():
         await engine.dispose()
         return list(map(json.loads, events))
 
-    assert asyncio.run(send()) == [{"id": one, "buyer_id": 1, "buyer": None} for one in (1, 2)]
+    assert asyncio.run(send()) == [{"id": one, "buyer_id": 1} for one in (1, 2)]
