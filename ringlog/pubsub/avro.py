@@ -63,6 +63,8 @@ class Avro:
             text = codec.encode(message)
             try:
                 data, dropped = writer.write(msgspec.json.decode(text))
+                if dropped:
+                    raise ValueError(f"the schema lacks the field {dropped[0]!r}")
             except (ValueError, msgspec.DecodeError, OverflowError, RecursionError) as error:
                 if codec.checks_types:
                     raise SchemaError(f"Cannot send the message as Avro: {error}") from error
@@ -70,7 +72,6 @@ class Avro:
                     has_warned = True
                     log.warning("Some messages to %s stay JSON: %s", topic.flat, error)
                 return text
-            writer.warn(dropped)
             return data
 
         return encode

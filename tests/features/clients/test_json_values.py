@@ -189,15 +189,55 @@ def test_model_chooses_how_infinity_is_written(encoder_for, spelling):
 
 
 @ENCODERS
-def test_override_of_model_dump_is_not_ignored_in_silence(encoder_for, caplog):
-    class Hiding(Model):
-        def model_dump(self, **options):
-            return super().model_dump(exclude={"item"}, **options)
+def test_override_of_model_dump_is_honoured(encoder_for):
+    for cls in (Hiding, Hiding, HidingInJson, HidingInJson):
+        assert json.loads(encoder_for(cls)(cls(name="a", password="b"))) == {"name": "a"}
 
-    for cls in (Model, Hiding, Hiding):
-        encoder_for(cls)(cls(item=1))
-    (warning,) = caplog.messages
-    assert "Hiding without calling its own model_dump" in warning
+
+class Login(pydantic.BaseModel):
+    name: str
+    password: str = ""
+
+
+class Hiding(Login):
+    def model_dump(self, **options):
+        return super().model_dump(exclude={"password"}, **options)
+
+
+class HidingInJson(Login):
+    def model_dump_json(self, **options):
+        return super().model_dump_json(exclude={"password"}, **options)
+
+
+class Disagreeing(Hiding):
+    def model_dump_json(self, **options):
+        return super().model_dump_json(indent=2, **options)
+
+
+class Renaming(Hiding):
+    name: str = pydantic.Field(serialization_alias="Name")
+
+
+class WithoutOptions(Login):
+    def model_dump(self):
+        return {"name": self.name}
+
+
+class Team(pydantic.BaseModel):
+    members: list[Login]
+
+
+def test_override_that_cannot_be_honoured_is_refused():
+    encode = JsonSerializer()
+    hiding = Hiding(name="a", password="b")
+    assert encode({"user": [hiding]}) == b'{"user":[{"name":"a"}]}'
+    encode(Team(members=[Login(name="a")]))  # later values of this class take the quick path
+    for value in (
+        Team(members=[hiding]),
+        *(cls(name="a", password="b") for cls in (Disagreeing, Renaming, WithoutOptions)),
+    ):
+        with pytest.raises(ValueError, match=r"Field\(exclude=True\)"):
+            encode(value)
 
 
 class Loose(pydantic.BaseModel, extra="allow"):

@@ -104,11 +104,11 @@ def test_records_with_the_same_fields_are_never_confused():
         AvroDeserializer(registry, paid | owed)(FIRST + b"\2\2")
 
 
-def test_a_field_that_the_schema_lacks_is_reported(caplog):
+def test_a_field_that_the_schema_lacks_is_refused(caplog):
     base = pydantic.create_model("Order", item=(str, ...))
     gift = pydantic.create_model("Gift", __base__=base, card=(str, "hello"))
-    encode = AvroSerializer(registry := LocalRegistry(), "s", base)
-    strict = AvroSerializer(registry, "s", base, unknown_fields="error")
+    encode = AvroSerializer(registry := LocalRegistry(), "s", base, unknown_fields="warn")
+    strict = AvroSerializer(registry, "s", base)
     for value in (gift(item="tea"), {"item": "tea", "card": "hello"}):
         assert encode(value) == strict(base(item="tea"))
         with pytest.raises(ValueError, match=r"Order\.card"):
