@@ -12,7 +12,7 @@ from kombu.transport import virtual
 from ringlog.celery.channel import Channel
 from ringlog.celery.errors import OnStandby, Unavailable
 from ringlog.celery.hub import Hub
-from ringlog.celery.ignored_options import warn_of_ignored_options
+from ringlog.celery.ignored_options import refuse_unsafe_options, warn_of_ignored_options
 from ringlog.celery.options import DEFAULT_PORT, options_of
 from ringlog.celery.waker import Waker
 from ringlog.client import DeliveryExpired, NoBrokerReachable
@@ -52,6 +52,7 @@ class Transport(virtual.Transport):
 
     def establish_connection(self) -> Any:
         """Check that a broker is connected."""
+        refuse_unsafe_options(self.client)
         warn_of_ignored_options(self.client)
         try:
             Hub.of(self.options).link.connect()

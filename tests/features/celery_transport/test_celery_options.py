@@ -4,12 +4,14 @@ import json
 import re
 import subprocess
 import sys
+from contextlib import nullcontext
 
 import pytest
+from celery import Celery
 from kombu.transport import redis
 
 from ringlog.celery.options import NAMES
-from ringlog.client import Admin
+from ringlog.client import Admin, InvalidArgument
 from ringlog.testing import LocalBroker
 from tests.compat.releases import python, release  # noqa: F401 a fixture
 from tests.features.celery_transport.celery_shop import Shop
@@ -31,8 +33,7 @@ PUBLISHER = """
 import json, sys, celery, kombu, ringlog.celery
 options = json.loads(sys.argv[2])
 app = celery.Celery(broker=sys.argv[1], broker_transport_options=options)
-app.conf.broker_use_ssl = True
-app.conf.task_queues = [kombu.Queue("celery", expires=60)]
+app.conf.task_queues = [kombu.Queue("celery", expires=60, message_ttl=5)]
 for _ in range(2):
     with app.connection_for_write() as connection:
         app.send_task("add", connection=connection)
@@ -50,14 +51,38 @@ def test_a_publisher_warns_once_of_each_ignored_setting(shop):
     of_redis = {*redis.SentinelChannel.from_transport_options, *documented, "polling_interval"}
     options = dict.fromkeys(of_redis - WORKING, 1) | {"sesion_timeout": 5, "colour": "red"}
     working = {"client_name": "web", "global_keyprefix": "a", "max_retries": 2, "partitions": 2}
-    url = f"ringlog://:secret@{shop.broker.address}"
+    url = f"ringlog://{shop.broker.address}"
     command = [sys.executable, "-c", PUBLISHER, url, json.dumps(options | working)]
     text = subprocess.run(command, check=True, capture_output=True, text=True).stderr
     warned = re.findall(r"^ringlog ignores (?:the )?([\w-]+)", text, re.MULTILINE)
-    assert sorted(warned) == sorted([*options, "broker_use_ssl", "password", "x-expires"])
+    assert sorted(warned) == sorted([*options, "x-expires", "x-message-ttl"])
     assert "did you mean session_timeout?" in text
     assert text.count("it is unknown") == 2
-    assert "secret" not in text
+
+
+@pytest.mark.parametrize("keys", [False, True])
+def test_a_setting_that_should_protect_tasks_needs_a_key_file(keys):
+    def send(url="ringlog://{}", **settings):
+        with Celery(broker=url.format(broker.address), set_as_current=False, **settings) as app:
+            app.send_task("charge", retry=False)
+
+    protected = [
+        {"broker_use_ssl": {"cert_reqs": 2}},
+        {"url": "ringlog://:secret@{}"},
+        {"url": "ringlog://{}?ssl_cert_reqs=required"},
+        {"broker_transport_options": {"security_protocol": "SSL"}},
+        {"broker_transport_options": {"credential": "shop.key"}},
+    ]
+    with LocalBroker(keys=keys) as broker, Admin() as admin:
+        for settings in protected:
+            with nullcontext() if keys else pytest.raises(InvalidArgument, match="unprotected"):
+                send(**settings)
+        with pytest.raises(InvalidArgument, match="write global_keyprefix"):
+            send(broker_transport_options={"global_key_prefix": "staging"})
+        if keys:
+            assert len(broker.records("celery.celery")) == len(protected)
+        else:
+            assert admin.list_topics() == []
 
 
 def test_the_guide_lists_every_option():
