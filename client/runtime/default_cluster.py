@@ -10,8 +10,8 @@ import weakref
 from dataclasses import replace
 from typing import Protocol
 
-from ringlog._defaults import is_default
 from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, ClientConfig
+from ringlog.client.runtime.unnamed_address import UnnamedAddress
 
 RECONNECT_CLOSE_S = 1.0
 """How long a client waits for its old cluster before it moves."""
@@ -32,6 +32,8 @@ class Movable(Protocol):
 
 redirects: dict[str, ClientConfig] = {}
 """The address and key of each test's brokers to which clients are redirected, innermost last."""
+without_keys: set[str] = set()
+"""The addresses of the tests' running brokers that use no keys."""
 _clients: dict[int, tuple["weakref.ref[Movable]", ClientConfig]] = {}
 """By `id`, because an application's subclass may not be hashable."""
 
@@ -39,7 +41,13 @@ _clients: dict[int, tuple["weakref.ref[Movable]", ClientConfig]] = {}
 def resolve(servers: object, connections: ClientConfig) -> ClientConfig:
     """Return the settings for a new client, whose `bootstrap_servers` argument was `servers`."""
     target = redirects.get(os.environ.get(BOOTSTRAP_VARIABLE, ""))
-    if target is None or not _names_no_address(servers):
+    if target is None:
+        return connections
+    if not _names_no_address(servers):
+        # The key in the environment is only for the brokers that have put it there.
+        has_targets_key = connections.credentials == target.credentials
+        if has_targets_key and without_keys.issuperset(connections.bootstrap):
+            return replace(connections, credentials=None)
         return connections
     # Pub/sub may have read the address and the key from the environment before the test began.
     is_outdated = connections.bootstrap != target.bootstrap
@@ -66,4 +74,4 @@ def tracked_clients() -> list[tuple[Movable, ClientConfig]]:
 
 
 def _names_no_address(servers: object) -> bool:
-    return servers is None or is_default(servers)
+    return servers is None or isinstance(servers, UnnamedAddress)

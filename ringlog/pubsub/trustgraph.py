@@ -142,7 +142,7 @@ def _add_flags(parser: argparse.ArgumentParser, default: str, config: Config) ->
             action.choices = sorted({*action.choices, *BACKENDS})
     parser.add_argument(
         "--ringlog-bootstrap-servers",
-        default=config.ringlog_bootstrap_servers,
+        default=str(config.ringlog_bootstrap_servers),
         help="ringlog brokers, as HOST:PORT,... (env: RINGLOG_BOOTSTRAP_SERVERS)",
     )
     parser.add_argument(

@@ -80,9 +80,10 @@ def _activate(request: pytest.FixtureRequest, name: str) -> object:
         stack = ExitStack()
         request.addfinalizer(stack.close)
         if name == "ringlog_broker":
-            running[name] = stack.enter_context(testing.LocalBroker(directory=folder))
+            servers: Any = testing.LocalBroker(directory=folder, redirect=False)
         else:
-            running[name] = stack.enter_context(testing.LocalCluster(3, directory=folder))
+            servers = testing.LocalCluster(3, directory=folder, redirect=False)
+        running[name] = stack.enter_context(servers)
         stack.callback(running.pop, name)
         _redirect(request, running[name].address)
     _set_environment(request, running[name].address)

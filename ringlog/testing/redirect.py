@@ -5,11 +5,12 @@ one. So a move closes it, and it connects afresh at its next call.
 
 After a pytest fixture, its clients keep the stopped fixture's address. A thread or a teardown that
 outlasts the test thus reaches nothing. They return only when a test without a fixture begins.
-Other test runners have no such hook, so `redirect=True` returns them at the end of its block.
+Other test runners have no such hook, so `LocalBroker` returns them at the end of its block.
 """
 
 import logging
 import os
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -22,17 +23,27 @@ log = logging.getLogger("ringlog.testing")
 
 _running: list[set[str]] = []
 """The brokers' addresses of each running `LocalBroker` and `LocalCluster`."""
+_Variables = dict[str, str | None]
+_named: dict[str, tuple[_Variables, _Variables]] = {}
+"""For each open block's address, innermost last: the variables before it, and those that it set."""
+_lock = threading.RLock()
 
 
 @contextmanager
-def keeping_clients(address: str) -> Iterator[None]:
-    """During the block, no other test's brokers take the clients that were made for `address`."""
+def running(address: str, *, has_keys: bool) -> Iterator[None]:
+    """During the block, the clients that were made for `address` belong to these brokers.
+
+    No other test's brokers take them, or give them their key.
+    """
     addresses = set(bootstrap_addresses(address, {}))
     _running.append(addresses)
+    if not has_keys:
+        default_cluster.without_keys.update(addresses)
     try:
         yield
     finally:
         _running.remove(addresses)
+        default_cluster.without_keys.difference_update(addresses)
 
 
 @contextmanager
@@ -44,27 +55,37 @@ def redirected(address: str, key_file: str = "", *, returns: bool = False) -> It
     """
     bootstrap = bootstrap_addresses(address, {})
     target = ClientConfig(bootstrap, credentials=credentials_from(key_file, {}))
-    default_cluster.redirects[address] = target
     try:
-        _move_all(target, also_those_of=bootstrap)
+        with _lock:
+            default_cluster.redirects[address] = target
+            _move_all(target, also_those_of=bootstrap)
         yield
     finally:
-        del default_cluster.redirects[address]
-        _move_all(_innermost() or (None if returns else target), also_those_of=bootstrap)
+        with _lock:
+            del default_cluster.redirects[address]
+            _move_all(_innermost() or (None if returns else target), also_those_of=bootstrap)
 
 
 @contextmanager
 def named_in_environment(address: str, key_file: str) -> Iterator[None]:
     """Make these brokers the default of new clients and of subprocesses during the block."""
-    before = {name: os.environ.get(name) for name in (BOOTSTRAP_VARIABLE, CREDENTIALS_VARIABLE)}
-    _set_variables({BOOTSTRAP_VARIABLE: address, CREDENTIALS_VARIABLE: key_file or None})
+    own = {BOOTSTRAP_VARIABLE: address, CREDENTIALS_VARIABLE: key_file or None}
+    with _lock:
+        _named[address] = ({name: os.environ.get(name) for name in own}, own)
+        _set_variables(own)
     try:
         yield
     finally:
-        _set_variables(before)
+        with _lock:
+            later = list(_named)[list(_named).index(address) + 1 :]
+            before, _ = _named.pop(address)
+            if later:  # that block stays in force, and must not return to these stopped brokers
+                _named[later[0]][0].update(before)
+            else:
+                _set_variables(before)
 
 
-def _set_variables(values: dict[str, str | None]) -> None:
+def _set_variables(values: _Variables) -> None:
     for name, value in values.items():
         if value is None:
             os.environ.pop(name, None)
@@ -74,7 +95,10 @@ def _set_variables(values: dict[str, str | None]) -> None:
 
 def return_clients() -> None:
     """Give each client its first address and key, unless a redirect is still in force."""
-    _move_all(_innermost())
+    with _lock:
+        if _named:  # the end of a fixture has undone a block that began during its test
+            _set_variables(list(_named.values())[-1][1])
+        _move_all(_innermost())
 
 
 def _innermost() -> ClientConfig | None:

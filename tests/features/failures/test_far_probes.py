@@ -6,7 +6,6 @@ from itertools import product
 
 import pytest
 
-from ringlog._defaults import as_default
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, RejectRecord
 from tests.features.failures.test_long_outages import SCALED, WAITS, outcome
 from tests.features.failures.test_pause_after_failures import running
@@ -82,7 +81,7 @@ def test_a_backlog_keeps_its_order_through_renewed_pauses(form):
 
 
 def test_a_far_probe_that_outlasts_the_pause_blames_no_record():
-    settings = WAITS | {"max_pause_ms": as_default(14_000)}
+    settings = WAITS | {"max_pause_ms": 14_000}
     scenario = behind_a_run(good=2, success_s=3, settings=settings, patience_s=50)
     pauses = set()
 

@@ -10,7 +10,6 @@ import httpx
 import pytest
 import redis
 
-from ringlog._defaults import as_default
 from ringlog.client import InvalidArgument
 from ringlog.client.group.failures.causes import Cause, cause_of, diagnose
 from tests.features.failures.test_scenarios import Declined, always, down, http, refused
@@ -18,7 +17,7 @@ from tests.features.failures.variants import BOTH_FORMS, RUN_IN_GATE, long
 from tests.features.failures.world import Scenario, World, virtual_loop, worker_settings
 
 WAITS = {"pause_on_outage": True}
-SCALED = WAITS | {"max_pause_ms": as_default(10_000)}
+SCALED = WAITS | {"max_pause_ms": 10_000}
 """As if the default were 10 s, because each simulated minute costs CPU time."""
 
 
@@ -75,7 +74,7 @@ def test_a_run_with_only_dead_webhooks_ends(form, count, seconds):
 @BOTH_FORMS
 def test_a_long_run_of_dead_webhooks_is_passed_at_a_steady_rate(form):
     """With one key, no probe can reach the good records. Doubling pauses would take 1,023 s."""
-    settings = WAITS | {"max_pause_ms": as_default(1_000)}
+    settings = WAITS | {"max_pause_ms": 1_000}
     scenario = Scenario(105, always(range(100), refused), 1, settings=settings, patience_s=90)
     assert outcome(scenario, form).stored == list(range(100, 105))
 

@@ -193,3 +193,18 @@ def test_bench_queue_reports_each_step(tmp_path):
         assert side["name"] == "ringlog"
         assert side["rates"][1] > 0
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.cluster
+def test_data_dir_beats_the_variable(tmp_path, monkeypatch, broker):
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", broker.address)
+
+    async def main():
+        session = await ringlog.init(data_dir=tmp_path / "scratch")
+        try:
+            assert session.bootstrap_servers != broker.address
+        finally:
+            await ringlog.shutdown()
+
+    asyncio.run(main())
+    assert (tmp_path / "scratch" / "lock").exists()

@@ -1,12 +1,17 @@
-"""`redirect=True`, in a program whose shell names a real cluster."""
+"""`LocalBroker` and `LocalCluster`, in a program whose shell names a real cluster."""
 
+import os
+import socket
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
-from ringlog.client import Credentials, InvalidArgument
-from ringlog.testing import LocalBroker
+from ringlog.client import Admin, BatchProducer, Credentials
+from ringlog.testing import LocalBroker, LocalCluster, servers
+from ringlog.tools.cli.security.keys import create_keys
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.processes import environment
 from tests.fixtures.software import ZOOKEEPER, require
 
@@ -25,7 +30,7 @@ send("before")
 with {outer} as outer:
     outer.create_topic("orders")
     send("outer")
-    with LocalBroker(redirect=True, auto_create_topics=True) as inner:
+    with LocalBroker(auto_create_topics=True) as inner:
         send("inner")
         assert values(inner) == [b"inner"]
     send("outer again")
@@ -39,9 +44,7 @@ send("after")
 """
 
 
-@pytest.mark.parametrize(
-    "outer", ["LocalBroker(redirect=True, keys=True)", "LocalCluster(1, redirect=True)"]
-)
+@pytest.mark.parametrize("outer", ["LocalBroker(keys=True)", "LocalCluster(1)"])
 def test_clients_use_the_innermost_block_and_then_return(outer):
     if "Cluster" in outer:
         require(*ZOOKEEPER)
@@ -54,6 +57,52 @@ def test_clients_use_the_innermost_block_and_then_return(outer):
         assert [record.value for record in real.records("orders")] == [b"before", b"after"]
 
 
-def test_redirect_needs_the_key_as_a_file():
-    with pytest.raises(InvalidArgument, match="path"):
-        LocalBroker(redirect=True, broker_key="broker.key", credentials=object.__new__(Credentials))
+def test_blocks_may_end_in_any_order(monkeypatch):
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", f"{HOST}:{free_port()}")
+    shell = dict(os.environ)
+    with BatchProducer() as producer, ExitStack() as first, ExitStack() as second:
+        plain = first.enter_context(LocalBroker())
+        keyed = second.enter_context(LocalBroker(keys=True))
+        with Admin(plain.address) as admin:  # it must not get the other broker's key
+            assert admin.list_topics() == []
+        first.close()
+        assert os.environ["RINGLOG_BOOTSTRAP_SERVERS"] == keyed.address
+        keyed.create_topic("orders")
+        producer.send_and_wait("orders", "one", timeout=60)
+        assert len(keyed.records("orders")) == 1
+    assert os.environ == shell
+
+
+def test_a_second_broker_need_not_redirect():
+    with LocalBroker() as first, LocalBroker(redirect=False) as second, Admin() as admin:
+        first.create_topic("first")
+        second.create_topic("second")
+        assert admin.list_topics() == ["first"]
+
+
+def test_a_key_need_not_be_a_file(tmp_path):
+    create_keys(keys := tmp_path / "keys")
+    key = Credentials.load(keys / "admin.key")
+    with LocalBroker(broker_key=keys / "broker.key", credentials=key), Admin() as admin:
+        assert admin.list_topics() == []
+
+
+@pytest.mark.parametrize(
+    ("kind", "number"),
+    [
+        (LocalBroker, 0),
+        (LocalBroker, 1),
+        (lambda: LocalCluster(1), 0),
+        (lambda: LocalCluster(1), 1),
+    ],
+)
+def test_a_port_that_is_taken_meanwhile_is_replaced(monkeypatch, kind, number):
+    if kind is not LocalBroker:
+        require(*ZOOKEEPER)
+    with socket.create_server((HOST, free_port())) as rival:
+        ports = [free_port() for _ in range(number)] + [rival.getsockname()[1]]
+        monkeypatch.setattr(servers, "free_port", lambda: ports.pop(0) if ports else free_port())
+        with kind() as started:
+            started.produce("orders", "one")
+            assert ports == []
+            assert str(rival.getsockname()[1]) not in started.address + started.kafka_address

@@ -127,7 +127,7 @@ def test_servers_with_keys_add_users_and_enforce_their_rights(kind):
         for address in servers.address.split(","):
             with Admin(address, credentials=key) as admin:
                 assert admin.list_topics() == ["orders"]
-        with Admin(servers.address) as admin, pytest.raises(AuthenticationFailed):
+        with Admin(servers.address, credentials="") as admin, pytest.raises(AuthenticationFailed):
             admin.list_topics()
         assert [record.value for record in servers.records("orders")] == [b"first"]
 

@@ -140,7 +140,7 @@ def test_a_settings_file_that_is_not_read_gets_a_warning(tmp_path, capsys):
 
 
 def test_a_server_that_refuses_the_key_is_not_replaced_by_an_earlier_one(broker, capsys):
-    with LocalBroker(keys=True) as secured:
+    with LocalBroker(keys=True, redirect=False) as secured:
         assert main(["topic", "create", "t", "-b", broker.address, "-b", secured.address]) != 0
         assert f"only {secured.address!r} is used" in capsys.readouterr().err
         alias = secured.address.replace(HOST, "localhost")
