@@ -130,6 +130,7 @@ class AsyncConsumer(_Threaded, Generic[T]):
         self._answers = Serial(slow)  # so that `close` follows earlier acks
         super().__init__(self._answers)
         self._consumer = consumer
+        self.subscription = consumer.subscription
         self._shares_io = consumer.backend.shares_io
         self._polling: asyncio.Future[Message[T] | Exception] | None = None
         self._changes = _Changes()

@@ -100,6 +100,10 @@ class Delivery:
     """Identifies the message across deliveries. Set it if `attempt` misses crashed consumers."""
 
 
+class HeldBack(TimeoutError):
+    """The broker is connected, but takes no messages for now. A new connection would not help."""
+
+
 class Sender(ABC):
     """Sends to one topic."""
 
@@ -109,6 +113,7 @@ class Sender(ABC):
 
         Raises:
             TimeoutError: no confirmation came within about `timeout` seconds.
+            HeldBack: the front end calls this sender again, with the same `properties` object.
             ValueError: the broker can never accept the message, for example because of its size.
         """
 

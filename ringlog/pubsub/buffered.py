@@ -3,6 +3,9 @@
 import asyncio
 import contextlib
 import logging
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Generic, Literal, Self, TypeVar, get_args
 
 from ringlog._logs import contain_errors
@@ -10,7 +13,7 @@ from ringlog.client.aio import timers
 from ringlog.pubsub.aio import AsyncConsumer, AsyncProducer, AsyncPubSub
 from ringlog.pubsub.codec import Codec, Encoded
 from ringlog.pubsub.errors import Closed
-from ringlog.pubsub.sync import PubSub
+from ringlog.pubsub.sync import Message, PubSub
 
 log = contain_errors(logging.getLogger(__name__))
 
@@ -142,22 +145,56 @@ class Publisher(_Pump[T]):
             ) from cause
 
 
-class _Recipient(asyncio.Queue[T]):
-    """A recipient's queue, which reports when the recipient takes a value."""
+@dataclass
+class _Offer(Generic[T]):
+    """A message whose value is in the recipients' queues."""
 
-    def __init__(self, max_size: int, changed: asyncio.Event) -> None:
+    message: Message[T]
+    queues: int
+    """How many queues still have the value."""
+    is_taken: bool = False
+
+
+class _Recipient(asyncio.Queue[T]):
+    """A recipient's queue, which reports each offer that leaves it."""
+
+    def __init__(self, max_size: int, on_left: Callable[[_Offer[T]], None]) -> None:
         super().__init__(max_size)
-        self._changed = changed
+        self._on_left = on_left
+        self._offers: deque[_Offer[T] | None] = deque()
+
+    def offer(self, offer: _Offer[T]) -> None:
+        super().put_nowait(offer.message.value())
+        self._offers.append(offer)
+
+    def put_nowait(self, item: T) -> None:  # a program may put a value of its own, to end a loop
+        super().put_nowait(item)
+        self._offers.append(None)
 
     def get_nowait(self) -> T:  # `get` also ends here
-        self._changed.set()
-        return super().get_nowait()
+        value = super().get_nowait()
+        if (offer := self._offers.popleft()) is not None:
+            offer.is_taken = True
+            self._on_left(offer)
+        return value
+
+    def withdraw(self) -> list[_Offer[T]]:
+        """Remove the offers that were not taken, and return them."""
+        offers = []
+        for _ in range(self.qsize()):
+            value = super().get_nowait()
+            if (offer := self._offers.popleft()) is None:
+                self.put_nowait(value)
+            else:
+                offers.append(offer)
+            self.task_done()
+        return offers
 
 
 class Subscriber(_Pump[T]):
     """Distributes the messages of one subscription to queues in this process.
 
-    A message is acknowledged once it is in the queues, or at once if nobody wants it.
+    A message is acknowledged once each of its recipients has taken the value from its queue.
     """
 
     def __init__(
@@ -184,6 +221,10 @@ class Subscriber(_Pump[T]):
         self._by_id: dict[str | None, _Recipient[T]] = {}
         self._for_all: dict[str, _Recipient[T]] = {}
         self._changed = asyncio.Event()
+        self._is_durable = False
+        """Whether the broker delivers again what is not acknowledged."""
+        self._finished: asyncio.Queue[_Offer[T] | None] = asyncio.Queue()
+        """The offers that wait for their answer. None ends the task that answers."""
 
     async def start(self) -> None:
         """Subscribe. Every message that is sent after this returns is distributed."""
@@ -191,25 +232,42 @@ class Subscriber(_Pump[T]):
             self._consumer: AsyncConsumer[T] = await self._backend.create_consumer(
                 self._topic, self._subscription, self._schema, **self._options
             )
+            subscription = self._consumer.subscription
+            self._is_durable = not subscription.temporary and subscription.topic.qos > 0
+            self._answering = asyncio.create_task(self._answer())
             self._task = asyncio.create_task(self._distribute())
 
     async def subscribe(self, id: str) -> asyncio.Queue[T]:  # noqa: A002 as in TrustGraph
         """Return a queue for the values of the messages whose `id` property is `id`."""
-        return self._by_id.setdefault(id, _Recipient(self._max_size, self._changed))
+        return self._by_id.setdefault(id, self._new_recipient())
 
     async def subscribe_all(self, id: str) -> asyncio.Queue[T]:  # noqa: A002 as in TrustGraph
         """Return a queue for the values of all messages. `id` names the recipient."""
-        return self._for_all.setdefault(id, _Recipient(self._max_size, self._changed))
+        return self._for_all.setdefault(id, self._new_recipient())
 
     async def unsubscribe(self, id: str) -> None:  # noqa: A002 as in TrustGraph
         """Undo `subscribe`."""
-        self._by_id.pop(id, None)
-        self._changed.set()
+        self._remove(self._by_id.pop(id, None))
 
     async def unsubscribe_all(self, id: str) -> None:  # noqa: A002 as in TrustGraph
         """Undo `subscribe_all`."""
-        self._for_all.pop(id, None)
+        self._remove(self._for_all.pop(id, None))
+
+    def _new_recipient(self) -> _Recipient[T]:
         self._changed.set()
+        return _Recipient(self._max_size, self._on_left)
+
+    def _remove(self, queue: _Recipient[T] | None) -> None:
+        self._changed.set()
+        if queue is not None and self._is_durable:
+            for offer in queue.withdraw():
+                self._on_left(offer)
+
+    def _on_left(self, offer: _Offer[T]) -> None:
+        self._changed.set()
+        offer.queues -= 1
+        if not offer.queues and self._is_durable:
+            self._finished.put_nowait(offer)
 
     def _recipients(self, request_id: str | None) -> list[_Recipient[T]]:
         matching = [self._by_id[request_id]] if request_id in self._by_id else []
@@ -219,35 +277,76 @@ class Subscriber(_Pump[T]):
         self._changed.clear()
         await self._changed.wait()
 
+    @property
+    def _lacks_recipients(self) -> bool:
+        return self._is_durable and not (self._by_id or self._for_all)
+
+    def _is_blocked(self, request_id: str | None) -> bool:
+        is_full = any(queue.full() for queue in self._recipients(request_id))
+        return self._lacks_recipients or (is_full and self._strategy == "block")
+
     async def _distribute(self) -> None:
         try:
-            async for message in self._consumer:
-                request_id = message.properties().get("id")
-                while self._strategy == "block" and any(
-                    queue.full() for queue in self._recipients(request_id)
-                ):
+            while True:
+                while self._lacks_recipients:
                     await self._wait_for_change()
-                for queue in self._recipients(request_id):
-                    if queue.full() and self._strategy == "drop_oldest":
-                        queue.get_nowait()
-                    if not queue.full():
-                        queue.put_nowait(message.value())
-                await self._consumer.acknowledge(message)
+                message = await self._consumer.receive()
+                request_id = message.properties().get("id")
+                while self._is_blocked(request_id):
+                    await self._wait_for_change()
+                # Without a taker, it is for an id that nobody waits for, or was dropped.
+                if not self._offer(message, request_id) or not self._is_durable:
+                    await self._consumer.acknowledge(message)
+                while self._finished.qsize() > self._max_size:
+                    await self._wait_for_change()
+        except Closed:
+            return
         except Exception:
             log.exception("The subscriber of %s has stopped.", self._topic)
             raise
 
+    def _offer(self, message: Message[T], request_id: str | None) -> bool:
+        """Put a value into its recipients' queues, and return True if any has room for it."""
+        offer = _Offer(message, queues=0)
+        for queue in self._recipients(request_id):
+            if queue.full() and self._strategy == "drop_oldest":
+                queue.get_nowait()
+            if not queue.full():
+                offer.queues += 1
+                queue.offer(offer)
+        return offer.queues > 0
+
+    async def _answer(self) -> None:
+        while (offer := await self._finished.get()) is not None:
+            self._changed.set()
+            with contextlib.suppress(Closed):  # the broker delivers it again
+                if offer.is_taken:
+                    await self._consumer.acknowledge(offer.message)
+                else:
+                    await self._consumer.negative_acknowledge(offer.message, "Its recipient left.")
+
     async def stop(self) -> None:
-        """Disconnect, and give recipients up to `drain_timeout` seconds to empty their queues."""
+        """Disconnect. The values that were not taken leave the queues, and are delivered again.
+
+        A temporary or q0 subscription cannot deliver them again. Its recipients get up to
+        `drain_timeout` seconds to empty their queues.
+        """
         task, self._task = self._task, None
         if task is None:
             return
         task.cancel()
-        await asyncio.wait([task])
-        await self._consumer.close()
+        queues = [*self._by_id.values(), *self._for_all.values()]
+        for queue in queues if self._is_durable else ():
+            queue.withdraw()
+        self._finished.put_nowait(None)
+        try:
+            await asyncio.wait([task])
+            await self._answering
+        finally:
+            await self._consumer.close()
         if not task.cancelled():
             task.result()
         with contextlib.suppress(TimeoutError):
-            async with timers.timeout(self._drain_timeout):
-                while any(q.qsize() for q in (*self._by_id.values(), *self._for_all.values())):
+            async with timers.timeout(0 if self._is_durable else self._drain_timeout):
+                while any(queue.qsize() for queue in queues):
                     await self._wait_for_change()

@@ -23,6 +23,7 @@ from ringlog.pubsub.backend import (
     Backend,
     ConsumerType,
     Delivery,
+    HeldBack,
     Position,
     Receiver,
     Sender,
@@ -203,6 +204,8 @@ class Producer(_Closing, Generic[T]):
                     if (sender := self._link.get_within(wait_s)) is not None:
                         self._transmit(sender, body, headers, deadline)
                         return
+                except HeldBack as failure:
+                    error, pause_s = failure, POLL_S
                 except self._transient as failure:
                     error, pause_s = failure, self._link.failed(failure)
                     if isinstance(error, LoginRefused):

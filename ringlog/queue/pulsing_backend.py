@@ -7,8 +7,11 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from pathlib import PurePath
 from typing import Any
 
+from ringlog.client import Admin, UnknownTopic
 from ringlog.client.aio.iterators import Shielded
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.topic_identity import QueueIdentity
+from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.backends import DEFAULT_BUCKETS, DEFAULT_STORAGE_PATH, KEEP_RECORDS
 from ringlog.queue.connection import Connection
 from ringlog.queue.log_store import LogCursor, LogStore
@@ -56,7 +59,7 @@ class PulsingBackend:
             num_buckets: The partitions of a new topic. More are added when Pulsing uses them.
         """
         if bootstrap_servers is None and (session := active_session()) is not None:
-            bootstrap_servers = session.bootstrap_servers
+            bootstrap_servers = session.connection.bootstrap_servers
             credentials = session.credentials if credentials is None else credentials
         self.bucket_id = bucket_id
         self.topic = topic or _topic_for(PurePath(storage_path).parent)
@@ -66,7 +69,7 @@ class PulsingBackend:
         self._store: LogStore | None = None
         self._opening = asyncio.Lock()
         self._idle_cursors: list[LogCursor] = []
-        self._count = 0
+        self._count: int | None = None
 
     async def _open(self) -> LogStore:
         async with self._opening:
@@ -79,10 +82,8 @@ class PulsingBackend:
                 except BaseException:
                     await connection.close()
                     raise
-                row = topic.partitions[self.bucket_id]
-                end = max(0, row.high_watermark + row.held_back)
                 self._store = LogStore(connection, topic, "ringlog")
-                self._count = self._store.identity.count_below(self.bucket_id, end)
+                self._count = self._count_in(topic)
                 for backend, loop in list(_connected.items()):
                     if loop.is_closed():
                         _connected.pop(backend, None)
@@ -96,7 +97,7 @@ class PulsingBackend:
     async def put_batch(self, records: list[Row]) -> None:
         """Store records durably."""
         await (await self._open()).append([self.bucket_id] * len(records), records)
-        self._count += len(records)
+        self._count = self.total_count() + len(records)
 
     async def get(self, limit: int, offset: int) -> list[Row]:
         """Return up to `limit` records, starting at `offset`."""
@@ -147,8 +148,25 @@ class PulsingBackend:
         return stats
 
     def total_count(self) -> int:
-        """Return the last known number of records. It is 0 until another method has connected."""
+        """Return the last known number of records.
+
+        Pulsing takes this for the next record's index, before it calls any other method. So the
+        first call asks the broker, although that blocks the event loop.
+        """
+        if self._count is None:
+            with Admin(self._bootstrap_servers, credentials=self._credentials) as admin:
+                try:
+                    self._count = self._count_in(admin.describe_topic(self.topic))
+                except UnknownTopic:
+                    self._count = 0
         return self._count
+
+    def _count_in(self, topic: TopicInfo) -> int:
+        if self.bucket_id >= len(topic.partitions):
+            return 0
+        row = topic.partitions[self.bucket_id]
+        end = max(0, row.high_watermark + row.held_back)
+        return QueueIdentity(topic).count_below(self.bucket_id, end)
 
     async def close(self) -> None:
         """Close the connections. Pulsing does not call this; they also end with the event loop."""

@@ -1,8 +1,12 @@
 """The Pulsar, RabbitMQ and Kafka backends against real servers. Run with `tools/test peers`."""
 
 import json
+import signal
+import subprocess
+import sys
 import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -160,6 +164,48 @@ class TestRabbitMQ(OutsideConformance):
         producer.send(b"small")
         assert receive(consumer).value() == b"small"
 
+    def test_names_of_routing_headers_are_ordinary_properties(self, pubsub, topic):
+        consumer = pubsub.create_consumer(topic, "workers", Job, retry_backoff_ms=0)
+        properties = {"CC": "a", "BCC": "b", "ringlog.CC": "c"}
+        pubsub.create_producer(topic, Job).send(Job(1), properties)
+        consumer.negative_acknowledge(receive(consumer))
+        assert receive(consumer).properties() == properties
+
+    def test_alarm_stops_no_consumer_and_repeats_no_send(self, pubsub, topic, server):
+        consumer = pubsub.create_consumer(
+            topic, "ha", Job, consumer_type="failover", retry_backoff_ms=0
+        )
+        producer = pubsub.create_producer(topic, Job)
+        send(pubsub, topic, 1, 2, 3)
+        with ThreadPoolExecutor() as pool:
+            server.control("set_disk_free_limit", "1000000GB")
+            try:
+                until(lambda: "disk" in server.control("eval", "rabbit_alarm:get_alarms()."))
+                sending = pool.submit(producer.send, Job(4))
+                for _ in range(2):
+                    consumer.negative_acknowledge(receive(consumer))
+                assert take(consumer, 3) == [1, 2, 3]
+                assert poll(consumer, 12_000) is None
+                assert not sending.done()
+            finally:
+                server.control("set_disk_free_limit", "1MB")
+            sending.result()
+        assert take(consumer, 2) == [1, 4]  # the first nack's copy was on its way
+        assert_drained(pubsub, topic, consumer)
+
+
+SUSPENDED_MEMBER = """
+import json, os, signal, sys, time
+from ringlog.pubsub import get_pubsub
+with get_pubsub(**json.loads(sys.argv[1])) as pubsub:
+    consumer = pubsub.create_consumer(sys.argv[2], "workers", bytes, "earliest")
+    message = consumer.receive(None)
+    print(flush=True)
+    os.kill(os.getpid(), signal.SIGSTOP)
+    consumer.acknowledge(message)
+    time.sleep(8)
+"""
+
 
 # kafka-python does not close the socket of a refused connection.
 @pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning")
@@ -247,6 +293,32 @@ class TestKafka(OutsideConformance):
         if closes_at_once:
             consumer.close()
         until(lambda: committed() == 1, "the ack to be committed")
+
+    def test_subscription_whose_offsets_expired_skips_nothing(self, pubsub, topic, admin):
+        pubsub.create_consumer(topic, "workers", Job).close()
+        group = f"{pubsub.map_topic(topic)}..workers"
+        assert admin.delete_groups([group]) == {group: "OK"}  # as Kafka does after seven days
+        send(pubsub, topic, 1, 2)
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        assert take(consumer, 2) == [1, 2]
+        consumer.unsubscribe()
+        assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+
+    def test_expelled_consumer_moves_no_offset_back(self, pubsub, settings, topic, admin):
+        group = f"{pubsub.map_topic(topic)}..workers"
+        send(pubsub, topic, 0)
+        command = [sys.executable, "-c", SUSPENDED_MEMBER, json.dumps(settings), topic]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as member:
+            try:
+                member.stdout.readline()
+                until(lambda: not admin.describe_groups([group])[group]["members"])
+                send(pubsub, topic, *range(1, 100))
+                with pubsub.create_consumer(topic, "workers", Job) as successor:
+                    assert take(successor, 100) == list(range(100))
+            finally:
+                member.send_signal(signal.SIGCONT)
+        assert member.returncode == 0
+        assert sum(each.offset for each in admin.list_group_offsets(group)[group].values()) == 100
 
     def test_sasl_login(self, settings, server, topic):
         settings |= server.sasl

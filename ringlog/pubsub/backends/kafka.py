@@ -6,14 +6,18 @@ and the front end delivers it again from memory.
 
 A member that stops polling holds up its group's rebalances and is finally expelled. A thread
 therefore polls all the time, with the partitions paused while fetched messages are waiting.
+
+Kafka forgets the offsets of a group that has been empty for `offsets.retention.minutes`. So that
+such a subscription is not taken for a new one, each has an empty topic as its marker.
 """
 
 import contextlib
+import hashlib
 import sys
 import threading
 import warnings
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from time import time_ns
 from typing import Any
 
@@ -60,6 +64,15 @@ def _translated_errors() -> Iterator[None]:
 def _ordered(topic: Topic) -> bool:
     """Whether only partition 0 is used. The parts of a streamed response must stay in order."""
     return topic.namespace in ("response", "notify") or topic.flat.endswith("..chunks")
+
+
+def _marker_prefix(topic: Topic) -> str:
+    return f"{topic.flat}..known-"
+
+
+def _marker(subscription: Subscription) -> str:
+    digest = hashlib.sha256(subscription.name.encode()).hexdigest()[:16]
+    return _marker_prefix(subscription.topic) + digest
 
 
 class _Connections(manager.KafkaConnectionManager):  # type: ignore[misc]  # untyped base
@@ -115,6 +128,8 @@ class _Inbox(kafka.ConsumerRebalanceListener):  # type: ignore[misc]  # untyped 
         self._ready: deque[Delivery] = deque()
         self._unacked: dict[Any, set[int]] = {}
         self._next_offset: dict[Any, int] = {}
+        self.committed: dict[Any, int] = {}
+        """The group's offsets, as far as they are known. A rebalance replaces this dict."""
 
     def put(self, deliveries: list[Delivery]) -> None:
         with self._changed:
@@ -148,10 +163,11 @@ class _Inbox(kafka.ConsumerRebalanceListener):  # type: ignore[misc]  # untyped 
         with self._changed:
             self._ready = deque(each for each in self._ready if each.token[0] in assigned)
             self._unacked = {key: self._unacked[key] for key in self._unacked.keys() & assigned}
+        self.committed = {}
         self.joined.set()
 
     def on_partitions_revoked(self, _revoked: object) -> None:
-        pass
+        self.committed = {}
 
 
 def _delivery(partition: Any, record: Any) -> Delivery:
@@ -233,6 +249,7 @@ class _Receiver(Receiver):
     def __init__(self, backend: "KafkaBackend", subscription: Subscription) -> None:
         self._backend = backend
         self._group = None if subscription.temporary else subscription.flat
+        self._marker = _marker(subscription)
         self._positions = subscription.state
         self._inbox = _Inbox()
         self._failure: Exception | None = None
@@ -276,9 +293,16 @@ class _Receiver(Receiver):
                 position = self._positions.setdefault(str(partition.partition), offset)
                 consumer.seek(partition, position)
             return
-        # Store the start now. The group would choose it only after joining.
-        if consumer.committed(partitions[0], timeout_ms=_TIMEOUT_MS) is None:
-            self._commit(starts)
+        with self._backend.admin() as admin:
+            # A known subscription without offsets starts at the oldest message.
+            if self._marker not in admin.list_topics():
+                # Store the start now. The group would choose it only after joining.
+                if consumer.committed(partitions[0], timeout_ms=_TIMEOUT_MS) is None:
+                    self._commit(starts)
+                with contextlib.suppress(errors.TopicAlreadyExistsError):
+                    admin.create_topics(
+                        {self._marker: {"num_partitions": 1}}, wait_for_metadata=True
+                    )
         consumer.subscribe([topic], listener=self._inbox)
         if subscription.consumer_type == "exclusive":
             with self._backend.admin() as admin:
@@ -303,7 +327,16 @@ class _Receiver(Receiver):
             position = self._inbox.ack(partition, offset)
             if self._group is None or position is None:
                 return
-            if not self._commit({partition: position}):
+            # While this member was expelled, another may have acked far more of the partition.
+            committed = self._inbox.committed
+            if partition not in committed:
+                stored = self._consumer.committed(partition, timeout_ms=_TIMEOUT_MS)
+                committed[partition] = stored or 0
+            if position <= committed[partition]:
+                return
+            if committed is self._inbox.committed and self._commit({partition: position}):
+                committed[partition] = position
+            else:
                 self._uncommitted[partition] = offset
 
     def _repeat_refused_acks(self) -> None:
@@ -361,6 +394,7 @@ class _Receiver(Receiver):
                 raise SubscriptionBusy(f"Group {self._group} has other consumers. Close them.")
             if result not in ("OK", "GroupIdNotFoundError"):
                 raise ConnectionError(f"Kafka did not delete the group {self._group}: {result}")
+            self._backend.delete_topics(lambda name: name == self._marker)
 
 
 class KafkaBackend(Backend):
@@ -417,10 +451,19 @@ class KafkaBackend(Backend):
                 admin.create_topics(wanted, wait_for_metadata=True)
 
     def delete_topic(self, topic: Topic) -> None:
-        with self.admin() as admin, contextlib.suppress(errors.UnknownTopicOrPartitionError):
-            admin.delete_topics([topic.flat])  # Kafka also deletes the groups' offsets
+        # Kafka also deletes the groups' offsets.
+        self.delete_topics(
+            lambda name: name == topic.flat or name.startswith(_marker_prefix(topic))
+        )
+
+    def delete_topics(self, is_chosen: Callable[[str], bool]) -> None:
+        """Delete the chosen topics, and wait until Kafka no longer lists them."""
+        with self.admin() as admin:
+            for name in filter(is_chosen, admin.list_topics()):
+                with contextlib.suppress(errors.UnknownTopicOrPartitionError):
+                    admin.delete_topics([name])
             deadline = monotonic() + _TIMEOUT_MS / 1000
-            while topic.flat in admin.list_topics() and monotonic() < deadline:
+            while any(map(is_chosen, admin.list_topics())) and monotonic() < deadline:
                 threading.Event().wait(0.02)
 
     def topic_exists(self, topic: Topic) -> bool:

@@ -27,14 +27,16 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from paho.mqtt.client import Client, DisconnectFlags, MQTTMessage
+from paho.mqtt.client import DisconnectFlags, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
+from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
+from ringlog.pubsub.backends.mqtt_client import TOO_LARGE, Client
 from ringlog.pubsub.config import Config
 from ringlog.pubsub.errors import LoginRefused, SubscriptionBusy
 from ringlog.pubsub.names import Topic, flatten
@@ -48,7 +50,7 @@ _CLAIM_BITS = 16
 _MAX_MEMBERS = 256
 _MAX_PROPERTY_BYTES = 65_535
 _FOREVER = 0xFFFFFFFF
-_NO_SUBSCRIBERS, _TOO_LARGE, _QUOTA_EXCEEDED = 0x10, 0x95, 0x97
+_NO_SUBSCRIBERS, _QUOTA_EXCEEDED = 0x10, 0x97
 _LOGIN_REFUSED = (0x86, 0x87, 0x8A)
 _ATTEMPT = "ringlog.attempt"
 _ESCAPED = "ringlog.escaped"
@@ -134,10 +136,7 @@ class _Connection:
             PacketTypes.CONNECT, SessionExpiryInterval=expiry_s, ReceiveMaximum=_MAX_UNACKED
         )
         # Without a clean start, Mosquitto restores even an expired session when it restarts.
-        client.connect(
-            config.mqtt_host, config.mqtt_port, clean_start=not resume, properties=limits
-        )
-        client.loop_start()
+        client.start(config.mqtt_host, config.mqtt_port, clean_start=not resume, properties=limits)
         try:
             flags, _, granted = self._reply()
         except BaseException:
@@ -148,7 +147,7 @@ class _Connection:
         self._max_bytes: int = getattr(granted, "MaximumPacketSize", (1 << 28) - 1)
 
     def _on_reply(
-        self, _client: Client, _data: object, about: object, reason: object, properties: object
+        self, _client: object, _data: object, about: object, reason: object, properties: object
     ) -> None:
         self._replies.put((about, reason[0] if isinstance(reason, list) else reason, properties))
 
@@ -157,7 +156,7 @@ class _Connection:
             about, reason, properties = self._replies.get(timeout=timeout)
         except queue.Empty:
             raise TimeoutError("The MQTT broker did not reply.") from None
-        if reason.value == _TOO_LARGE:
+        if reason.value == TOO_LARGE:
             raise ValueError("The message is too large. Raise the MQTT broker's size limit.")
         if reason.is_failure and isinstance(about, int) and reason.value != _QUOTA_EXCEEDED:
             raise ValueError(f"The MQTT broker refused the request: {reason}.")
@@ -168,12 +167,14 @@ class _Connection:
         return about, reason, properties
 
     def check_open(self) -> None:
-        if not self.client.is_connected():
+        if not self.client.is_open:
             raise ConnectionError("The connection to the MQTT broker was lost.")
 
     def subscribe(self, *paths: str, qos: int = 0) -> None:
+        # By default, each start of a consumer would get the topic's retained message again.
+        options = SubscribeOptions(qos, retainHandling=SubscribeOptions.RETAIN_SEND_IF_NEW_SUB)
         with self._requesting:
-            self.client.subscribe([(path, qos) for path in paths])
+            self.client.subscribe([(path, options) for path in paths])
             self._reply()
 
     def unsubscribe(self, *paths: str) -> None:
@@ -225,9 +226,7 @@ class _Connection:
             return [delivery for delivery in newest_first if delivery][::-1]
 
     def close(self) -> None:
-        self.client.disconnect()
-        self.client.loop_stop()
-        self.client.__del__()  # nothing else closes the client's wake-up sockets
+        self.client.stop()
 
 
 class _Sender(Sender):

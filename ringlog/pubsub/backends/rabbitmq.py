@@ -4,10 +4,15 @@ AMQP cannot list the queues of an exchange. So that `delete_topic` can find them
 index queue with one message for each subscription. The queues of temporary subscriptions cannot be
 deleted by another connection. They are bound to a second exchange, which outlives `delete_topic`
 and is bound to the topic again when that is created.
+
+During a disk or memory alarm, RabbitMQ stops reading from each connection that publishes. It does
+not even notice that such a connection is closed, and stores its message after the alarm. So a
+consumer publishes on a second connection, and a blocked connection is kept until the alarm ends.
 """
 
 import contextlib
 import queue
+import re
 import secrets
 import threading
 import uuid
@@ -20,7 +25,15 @@ from pika.adapters.utils.connection_workflow import AMQPConnectorException
 
 from ringlog.client.clock import monotonic
 from ringlog.client.runtime.signal_safe import RLock
-from ringlog.pubsub.backend import Backend, ChunkStore, Delivery, Receiver, Sender, Subscription
+from ringlog.pubsub.backend import (
+    Backend,
+    ChunkStore,
+    Delivery,
+    HeldBack,
+    Receiver,
+    Sender,
+    Subscription,
+)
 from ringlog.pubsub.config import Config
 from ringlog.pubsub.errors import LoginRefused, SubscriptionBusy
 from ringlog.pubsub.names import Topic
@@ -34,6 +47,9 @@ _MAX_HEADER_BYTES = 100_000
 _ACCESS_REFUSED, _PRECONDITION_FAILED = 403, 406
 _ATTEMPT = "ringlog.attempt"
 _ID_PREFIX = "ringlog-"
+_ESCAPE = "ringlog."
+_ROUTING_HEADER = re.compile(r"(?:ringlog\.)*B?CC")
+"""RabbitMQ routes by the headers CC and BCC, so properties with those names get a prefix."""
 _CLASSIC = {"x-queue-type": "classic"}
 """A virtual host may default to quorum queues, which drop a message after 20 deliveries."""
 
@@ -66,13 +82,16 @@ class _Connection:
         login = pika.PlainCredentials(config.rabbitmq_username, config.rabbitmq_password)
         self._confirms: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._publishing = RLock()
+        self._is_blocked = False
+        self._unconfirmed: object = None
+        """The `headers` of the message that was published last, until it is confirmed."""
         self._stopped_loops: list[tuple[threading.Thread, Any]] = []
         parameters = pika.ConnectionParameters(
             config.rabbitmq_host,
             config.rabbitmq_port,
             config.rabbitmq_vhost,
             login,
-            blocked_connection_timeout=_TIMEOUT_S,
+            blocked_connection_timeout=None,
         )
         try:
             self._connection = pika.Connection(parameters, self._on_closed, self._on_closed)
@@ -84,8 +103,13 @@ class _Connection:
                 ) from error
             raise
         with self.closed_on_error():
+            self._connection.add_on_connection_blocked_callback(self._on_alarm)
+            self._connection.add_on_connection_unblocked_callback(self._on_alarm)
             self.channel = self._connection.channel()
             self.channel.confirm_delivery(self._confirms.put)
+
+    def _on_alarm(self, _connection: object, frame: Any) -> None:
+        self._is_blocked = isinstance(frame.method, pika.spec.Connection.Blocked)
 
     @contextlib.contextmanager
     def closed_on_error(self) -> Iterator[None]:
@@ -168,25 +192,44 @@ class _Connection:
         durable: bool = True,
         message_id: str | None = None,
     ) -> None:
-        sizes = [(len(name.encode()), len(value.encode())) for name, value in headers.items()]
+        """Publish a message and wait for its confirmation.
+
+        After `HeldBack`, a call with the same `headers` object only goes on waiting.
+        """
+        escaped = {
+            _ESCAPE + name if _ROUTING_HEADER.fullmatch(name) else name: value
+            for name, value in headers.items()
+        }
+        sizes = [(len(name.encode()), len(value.encode())) for name, value in escaped.items()]
         if any(n > 255 for n, _ in sizes) or sum(n + v + 6 for n, v in sizes) > _MAX_HEADER_BYTES:
             raise ValueError("RabbitMQ limits a property name to 255 bytes, and all to 100 KB.")
         properties = pika.BasicProperties(
-            headers=dict(headers),
+            headers=escaped,
             message_id=message_id or _ID_PREFIX + uuid.uuid4().hex,
             delivery_mode=2 if durable else 1,
             expiration=None if durable else str(_SHORT_TTL_MS),
         )
         deadline = monotonic() + timeout
         with self._publishing, _translated_errors():
-            self.channel.basic_publish(exchange, key, body, properties)
-            while monotonic() < deadline:
-                with contextlib.suppress(queue.Empty):
-                    if isinstance(self._confirms.get(timeout=_POLL_S).method, pika.spec.Basic.Ack):
-                        return
-                    raise ConnectionError("RabbitMQ could not store the message.")
-                self.check_open()
-            raise TimeoutError("RabbitMQ did not confirm the message.")
+            if self._unconfirmed is not headers:
+                if self._unconfirmed is not None:
+                    self._wait_for_confirmation(deadline)
+                self.channel.basic_publish(exchange, key, body, properties)
+                self._unconfirmed = headers
+            self._wait_for_confirmation(deadline)
+
+    def _wait_for_confirmation(self, deadline: float) -> None:
+        while monotonic() < deadline:
+            with contextlib.suppress(queue.Empty):
+                answer = self._confirms.get(timeout=_POLL_S).method
+                self._unconfirmed = None
+                if isinstance(answer, pika.spec.Basic.Ack):
+                    return
+                raise ConnectionError("RabbitMQ could not store the message.")
+            self.check_open()
+            if self._is_blocked:
+                raise HeldBack("RabbitMQ has a disk or memory alarm, and takes no messages.")
+        raise TimeoutError("RabbitMQ did not confirm the message.")
 
     def check_open(self) -> None:
         if not self.channel.is_open:
@@ -236,8 +279,13 @@ class _Chunks(ChunkStore):
     def put(self, chunk: bytes, timeout: float) -> str:
         reference = str(secrets.randbelow(10**18))
         self._connection.declare_queue(self._prefix + reference, {"x-expires": _CHUNK_TTL_MS})
-        self._connection.publish("", self._prefix + reference, chunk, {}, timeout)
-        return reference
+        deadline = monotonic() + timeout
+        headers: dict[str, str] = {}
+        while True:  # this connection ends with the call, so it waits for the alarm's end here
+            with contextlib.suppress(HeldBack):
+                left_s = deadline - monotonic()
+                self._connection.publish("", self._prefix + reference, chunk, headers, left_s)
+                return reference
 
     def get(self, reference: str) -> bytes:
         if not self._connection.has_queue(name := self._prefix + reference):
@@ -259,6 +307,9 @@ class _Receiver(Receiver):
 
     def __init__(self, backend: Backend, subscription: Subscription) -> None:
         self._workers = backend.workers
+        self._config = backend.config
+        self._copier: _Connection | None = None
+        self._copying = RLock()
         self._subscription = subscription
         self._window = min(subscription.prefetch, 0xFFFF)
         self._pushed: set[int] = set()
@@ -306,13 +357,16 @@ class _Receiver(Receiver):
         raise ConnectionError("The queue was deleted or the connection to RabbitMQ was lost.")
 
     def _delivery(self, method: Any, header: Any, body: bytes) -> Delivery | None:
-        properties = {str(name): str(value) for name, value in (header.headers or {}).items()}
+        properties = {}
+        for name, value in (header.headers or {}).items():
+            is_escaped = _ROUTING_HEADER.fullmatch(text := str(name))
+            properties[text.removeprefix(_ESCAPE) if is_escaped else text] = str(value)
         attempt = properties.pop(_ATTEMPT, "")
         key = header.message_id if str(header.message_id).startswith(_ID_PREFIX) else None
         number = int(attempt) if attempt.isdecimal() else 1
         delivery = Delivery(body, properties, method.delivery_tag, number, key)
-        if key is None and method.redelivered:  # without an id, its crashes cannot be counted
-            self._requeue(delivery, number)
+        # Without an id, its crashes cannot be counted.
+        if key is None and method.redelivered and self._requeue(delivery, number):
             return None
         return delivery
 
@@ -323,17 +377,30 @@ class _Receiver(Receiver):
             self._channel.basic_qos(prefetch_count=self._window)
 
     def nack(self, delivery: Delivery) -> bool:
-        self._requeue(delivery, delivery.attempt + 1)
-        return True
+        return self._requeue(delivery, delivery.attempt + 1)
 
-    def _requeue(self, delivery: Delivery, attempt: int) -> None:
-        """Queue a copy, because a classic queue does not count the deliveries of a message."""
+    def _requeue(self, delivery: Delivery, attempt: int) -> bool:
+        """Queue a copy, because a classic queue does not count the deliveries of a message.
+
+        Return False during an alarm. The first such copy still arrives when the alarm ends.
+        """
         headers = {**delivery.properties, _ATTEMPT: str(attempt)}
-        self._connection.publish("", self._queue, delivery.body, headers, message_id=delivery.key)
+        with self._copying:
+            self._copier = self._copier or _Connection(self._config)
+            try:
+                self._copier.publish(
+                    "", self._queue, delivery.body, headers, message_id=delivery.key
+                )
+            except HeldBack:
+                return False
         self.ack(delivery)
+        return True
 
     def close(self, *, unsubscribe: bool) -> None:
         with contextlib.closing(self._connection):
+            with self._copying:
+                if self._copier is not None:
+                    self._copier.close()
             if unsubscribe and not self._subscription.temporary:
                 self._channel.basic_cancel(self._subscription.flat)
                 try:

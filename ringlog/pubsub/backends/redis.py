@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import redis
+from redis.exceptions import MasterDownError, NoPermissionError
 
 from ringlog.client.clock import monotonic
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
@@ -27,6 +28,11 @@ _REPLY_S = 0.25
 _HISTORY_BYTES = 64 << 20
 """A stream that is larger loses the entries that all of its subscriptions have acked."""
 _TRIM_INTERVAL_S = 60
+_POLICY_CHECK_S = 10
+_REFUSES_FOR_NOW = re.compile(r"\b(?:MISCONF|NOREPLICAS|BUSY|MASTERDOWN|READONLY) ")
+"""A failed snapshot, missing replicas, another client's long script, or a failover."""
+_REPLY_OPTIONS = ("protocol", "decode_responses", "legacy_responses", "encoding")
+"""The URL's options that would change the replies. redis-py prefers them to its arguments."""
 _OUR_STREAM = re.compile(rb"[a-z0-9-]+\.(?:(?P<short>q0|request|response|notify)|q1|q2|flow)\..+")
 _PERMANENT_STREAM = re.compile(rb"tg\.q[12]\.config\.(?!.*\.\.).*")
 """The streams of the topics that are `Topic.permanent`."""
@@ -63,12 +69,42 @@ def _translated_errors() -> Iterator[None]:
             "Redis is full of unacked messages or other data. Start consumers, unsubscribe unused "
             f"subscriptions, or raise maxmemory: {error}"
         ) from error
-    except (redis.ConnectionError, redis.TimeoutError, redis.ReadOnlyError) as error:
+    except (
+        redis.ConnectionError,
+        redis.TimeoutError,
+        redis.ReadOnlyError,
+        MasterDownError,
+    ) as error:
         raise ConnectionError(str(error)) from error
     except redis.ResponseError as error:
         if any(text in str(error) for text in ("NOGROUP", "UNBLOCKED", "no such key")):
             raise ConnectionError(f"The topic was deleted: {error}") from error
+        if _REFUSES_FOR_NOW.search(str(error)):
+            raise ConnectionError(f"Redis refuses commands for now: {error}") from error
         raise
+
+
+def _refuse_eviction(line: "_Line", timeout: float) -> None:
+    """Raise ValueError if a full server would delete whole streams, and not refuse new messages."""
+    try:
+        line.ask("INFO", "memory", timeout=timeout)
+        memory = dict(re.findall(r"(\w+):(\S+)", line.reply().decode()))
+    except NoPermissionError as error:
+        raise ValueError(
+            "Cannot check that Redis keeps its messages. Give the Redis user the right +info."
+        ) from error
+    policy = memory.get("maxmemory_policy", "")
+    if memory.get("maxmemory") != "0" and policy.startswith("allkeys"):
+        raise ValueError(
+            f"With maxmemory-policy {policy}, Redis deletes unread messages when it is full. Set "
+            "that to noeviction or a volatile policy, or use another server."
+        )
+
+
+def _without_reply_options(url: str) -> str:
+    address, _, query = url.partition("?")
+    kept = [pair for pair in query.split("&") if pair.partition("=")[0] not in _REPLY_OPTIONS]
+    return f"{address}?{'&'.join(kept)}"
 
 
 def _delivery(entry_id: bytes, items: list[bytes], attempt: int = 1) -> Delivery:
@@ -142,10 +178,14 @@ class _Sender(Sender):
         self._backend = backend
         self._topic = topic
         self._server_ms = backend.client.time()[0] * 1000
+        self._check_at = 0.0
         self._line = _Line(backend.client)
 
     @_translated_errors()
     def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:
+        if self._topic.qos > 0 and monotonic() >= self._check_at:  # the policy can change
+            _refuse_eviction(self._line, timeout)
+            self._check_at = monotonic() + _POLICY_CHECK_S
         fields = [part for name, value in properties.items() for part in (f".{name}", value)]
         oldest = (
             0 if self._topic.permanent else self._server_ms - _RETENTION_MS[self._topic.durable]
@@ -206,7 +246,11 @@ class _Member(Receiver):
         try:
             self._presence.subscribe(self._name)
             self._presence.get_message(timeout=_TIMEOUT_S)
-            self._join("$" if subscription.initial_position == "latest" else "0")
+            # If the group is missing at a reconnection, Redis has lost it, as in a restart without
+            # a snapshot. The messages that were sent since then must not be skipped.
+            is_new = "has_joined" not in subscription.state
+            self._join("$" if is_new and subscription.initial_position == "latest" else "0")
+            subscription.state["has_joined"] = True
             self._line = _Line(client)
         except BaseException:
             self._presence.close()
@@ -294,7 +338,10 @@ class RedisBackend(Backend):
     def __init__(self, config: Config) -> None:
         super().__init__(config)
         self.client = redis.Redis.from_url(
-            config.redis_url, protocol=2, socket_timeout=_TIMEOUT_S, max_connections=10_000
+            _without_reply_options(config.redis_url),
+            protocol=2,
+            socket_timeout=_TIMEOUT_S,
+            max_connections=10_000,
         )
         self._trim_at = monotonic() + _TRIM_INTERVAL_S
         self._sent_bytes = 0

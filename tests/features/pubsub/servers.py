@@ -11,6 +11,7 @@ on first use: RabbitMQ with micromamba, and Pulsar and Kafka with Maven.
 
 import os
 import shutil
+import subprocess
 from contextlib import closing, contextmanager, suppress
 from http.client import HTTPConnection, HTTPException
 from urllib.parse import quote
@@ -101,6 +102,13 @@ def rabbitmq(folder):
             "rabbitmq_password": PASSWORD,
             "rabbitmq_vhost": "tests",
         }
+
+        def control(*arguments):
+            """Run rabbitmqctl, and return its output."""
+            command = [peer_servers.rabbitmq_prefix() / "lib/rabbitmq/sbin/rabbitmqctl", *arguments]
+            return subprocess.check_output(command, env=server._environment, text=True)
+
+        server.control = control
         yield _with_config(server, config, rabbitmq_password="wrong")
 
 

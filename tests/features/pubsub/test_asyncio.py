@@ -135,9 +135,47 @@ async def test_blocked_subscriber_loses_nothing(memory, topic):
         queue = await subscriber.subscribe_all("slow")
         send(memory, topic, *range(6))
         assert [(await queue.get()).number for _ in range(3)] == [0, 1, 2]
-    buffered = [queue.get_nowait().number for _ in range(queue.qsize())]
-    rest = take(memory.create_consumer(topic, "client", Job), 3 - len(buffered))
-    assert buffered + rest == [3, 4, 5]
+    assert queue.empty()
+    assert take(memory.create_consumer(topic, "client", Job), 3) == [3, 4, 5]
+
+
+async def filled(queue, count):
+    while queue.qsize() < count:
+        await asyncio.sleep(0.01)
+
+
+@in_event_loop
+async def test_subscriber_acks_only_what_every_recipient_has_taken(memory, topic):
+    async with Subscriber(memory, topic, "client", Job) as subscriber:
+        send(memory, topic, *range(4))
+        await asyncio.sleep(0.1)  # without a recipient, the messages must wait
+        quick, slow = [await subscriber.subscribe_all(name) for name in ("quick", "slow")]
+        assert [(await quick.get()).number for _ in range(4)] == [0, 1, 2, 3]
+        assert await slow.get() == Job(0)
+    consumer = memory.create_consumer(topic, "client", Job)
+    assert take(consumer, 3) == [1, 2, 3]
+    assert poll(consumer) is None
+
+
+@in_event_loop
+async def test_values_of_a_recipient_that_leaves_are_delivered_again(memory, topic):
+    async with Subscriber(memory, topic, "client", Job, retry_backoff_ms=0) as subscriber:
+        first = await subscriber.subscribe_all("first")
+        send(memory, topic, 1, 2)
+        await filled(first, 2)
+        assert await first.get() == Job(1)
+        await subscriber.unsubscribe_all("first")
+        assert await (await subscriber.subscribe_all("second")).get() == Job(2)
+    assert poll(memory.create_consumer(topic, "client", Job)) is None
+
+
+@in_event_loop
+async def test_temporary_subscriber_leaves_its_values_in_the_queues(memory, topic):
+    async with Subscriber(memory, topic, "c", Job, temporary=True, drain_timeout=0) as subscriber:
+        queue = await subscriber.subscribe_all("slow")
+        send(memory, topic, 1)
+        await filled(queue, 1)
+    assert queue.get_nowait() == Job(1)
 
 
 @in_event_loop

@@ -1,8 +1,11 @@
 """The Redis and MQTT backends against real servers. The heavier brokers are in tests/peers."""
 
 import argparse
+import os
+import resource
 import subprocess
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
 
 import pytest
 import redis
@@ -122,6 +125,45 @@ class TestRedis(OutsideConformance):
         finally:
             native.config_set("maxmemory", 0)
 
+    def test_refused_writes_are_an_outage(self, pubsub, topic, native):
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        producer = pubsub.create_producer(topic, Job)
+        producer.send(Job(1))
+        message = receive(consumer)
+        native.config_set("min-replicas-to-write", 1)
+        with ThreadPoolExecutor() as pool:
+            try:
+                consumer.acknowledge(message)
+                sending = pool.submit(producer.send, Job(2))
+                assert poll(consumer, 300) is None
+                assert not sending.done()
+            finally:
+                native.config_set("min-replicas-to-write", 0)
+            sending.result()
+        assert take(consumer, 2) == [1, 2]
+
+    def test_open_consumer_skips_nothing_after_redis_lost_its_data(self, pubsub, topic, native):
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        native.flushall()
+        send(pubsub, topic, 1, 2)
+        assert take(consumer, 2) == [1, 2]
+
+    def test_server_that_evicts_is_refused(self, pubsub, topic, native):
+        native.config_set("maxmemory", 1 << 30, "maxmemory-policy", "allkeys-lru")
+        try:
+            with pytest.raises(ValueError, match="allkeys-lru"):
+                send(pubsub, topic, 1)
+            native.config_set("maxmemory-policy", "volatile-lru")
+            send(pubsub, topic, 2)
+        finally:
+            native.config_set("maxmemory", 0, "maxmemory-policy", "noeviction")
+        assert native.xlen(pubsub.map_topic(topic)) == 1
+
+    def test_url_may_ask_for_other_replies(self, settings, topic):
+        settings["redis_url"] += "?protocol=3&client_name=shop&decode_responses=true"
+        with get_pubsub(**settings) as pubsub:
+            assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+
     def test_user_limited_to_a_tenant_works_until_its_password_changes(self, server, topic, native):
         native.execute_command("ACL SETUSER tenant on >old ~tg.* &tg.* +@all")
         url = f"redis://tenant:old@{server.address}"
@@ -211,6 +253,40 @@ class TestMqtt(OutsideConformance):
             with pytest.raises(ValueError, match="2,000"):
                 pubsub.create_producer(topic, bytes).send(bytes(2000))
             assert_drained(pubsub, topic, consumer)
+
+    @pytest.mark.parametrize("qos", ["q1", "q2"])
+    def test_refused_message_raises_and_the_producer_goes_on(self, tmp_path, qos):
+        (rules := tmp_path / "acl").write_text(f"user {servers.USER}\ntopic readwrite tg/open/#\n")
+        with (
+            servers.mosquitto(tmp_path, acl_file=rules, message_size_limit=100) as server,
+            get_pubsub(**server.config, pubsub_state_dir=str(tmp_path)) as pubsub,
+        ):
+            with pytest.raises(ValueError, match="Not authorized"):
+                pubsub.create_producer(f"{qos}/tg/closed/x", bytes).send(b"")
+            producer = pubsub.create_producer(f"{qos}/tg/open/x", bytes, send_timeout=30)
+            for _ in range(25):  # more than paho keeps in flight
+                with pytest.raises(ValueError, match="too large"):
+                    producer.send(bytes(101))
+            producer.send(b"small")
+
+    def test_process_with_many_open_files(self, pubsub, topic):
+        limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+        with ExitStack() as files:
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(limits[0], 2048), limits[1]))
+            files.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+            for _ in range(1100):
+                files.callback(os.close, os.open(os.devnull, os.O_RDONLY))
+            assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
+
+    def test_retained_message_comes_only_to_a_new_subscription(self, pubsub, topic, server):
+        command = [servers.program("mosquitto_pub"), "-q", "1", "--retain"]
+        command += ["-h", HOST, "-p", str(server.port), "-u", servers.USER, "-P", servers.PASSWORD]
+        command += ["-t", pubsub.map_topic(topic)[0], "-m", '{"number": 1}']
+        subprocess.run(command, check=True)
+        with pubsub.create_consumer(topic, "only", Job, consumer_type="exclusive") as consumer:
+            assert take(consumer) == [1]
+        consumer = pubsub.create_consumer(topic, "only", Job, consumer_type="failover")
+        assert_drained(pubsub, topic, consumer)
 
     def test_invalid_property_is_refused(self, pubsub, topic):
         with pytest.raises(ValueError, match="64 KB"):

@@ -221,3 +221,12 @@ async def test_close_of_a_backend_may_be_a_plain_method(broker):
     await queue.write("q", backend="plain", num_buckets=3)
     await ringlog.shutdown()
     assert len(closed) == 3
+
+
+@with_session
+async def test_pulsing_backend_knows_its_count_before_any_other_call(broker):
+    first, restarted = (ringlog.queue.PulsingBackend(1, "queues/q/bucket_1") for _ in range(2))
+    assert first.total_count() == 0
+    await first.put_batch(rows(3))
+    await first.close()
+    assert restarted.total_count() == 3
