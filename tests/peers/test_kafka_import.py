@@ -126,7 +126,7 @@ def test_a_team_moves_from_kafka(tmp_path, capfd):
         fill(old)
         commit(old, 20)
         words = ["import", "kafka", "--source", f"{HOST}:{port}", "--source-config", str(file)]
-        words += ["--target", cluster.address]
+        words += ["--target", cluster.address, "--insecure"]
 
         assert main([*words, "--dry-run", "--json"]) == 0
         (warning,) = json.loads(capfd.readouterr().out)["warnings"]

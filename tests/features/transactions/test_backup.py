@@ -186,7 +186,7 @@ def test_with_keys_the_backup_sees_the_transactions_and_pauses_commits(site):
                 at = site.now(source, "--credentials", source.admin_key)["time_ms"]
     assert paused
     with site.target() as target:
-        site.restore(target, "--at", at)
+        site.restore(target, "--at", at, "--insecure")
         assert values(target.address, "t") == [b"committed"]
 
 

@@ -72,8 +72,8 @@ class Admin:
     def delete_topic(self, *arguments: object) -> None:
         self.calls.append(("delete_topic", *arguments))
 
-    def add_partitions(self, *arguments: object) -> None:
-        self.calls.append(("add_partitions", *arguments))
+    def add_partitions(self, *arguments: object, force: bool) -> None:
+        self.calls.append(("add_partitions", *arguments, force))
 
 
 @pytest.fixture(autouse=True)
@@ -105,7 +105,7 @@ def admin(monkeypatch: pytest.MonkeyPatch) -> type[Admin]:
         ("delete orders", ("delete_topic", "orders"), "deleted orders"),
         (
             "add-partitions orders 8",
-            ("add_partitions", "orders", 8),
+            ("add_partitions", "orders", 8, False),
             (
                 "orders now has 8 partitions\nwarning: a key's next records may go to another "
                 "partition than its stored ones, so a replay or a lagging group can see that key's "
