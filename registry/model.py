@@ -261,7 +261,7 @@ def create_topic(state: RegistryState, topic: TopicInfo) -> RegistryState:
         raise BadPartitionCount("a topic must have at least one partition")
     present = state.topics.get(topic.name)
     if present is not None:
-        _check_same_request(present, topic)
+        check_same_request(present, topic.request_id)
         return state
     folded = folded_name(topic.name)
     for other in state.topics:
@@ -479,8 +479,9 @@ def _replaced(state: RegistryState, topic: TopicInfo) -> RegistryState:
     return msgspec.structs.replace(state, version=version, topics=topics)
 
 
-def _check_same_request(present: TopicInfo, asked: TopicInfo) -> None:
-    is_same = bool(asked.request_id) and present.request_id == asked.request_id
+def check_same_request(present: TopicInfo, request_id: bytes) -> None:
+    """Raise TopicExists or TopicBeingDeleted, unless a creation repeats that of `present`."""
+    is_same = bool(request_id) and present.request_id == request_id
     if present.state is TopicState.DELETING:
         refused = TopicBeingDeleted if is_same else TopicExists
         raise refused(

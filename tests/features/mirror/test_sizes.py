@@ -7,7 +7,7 @@ from ringlog.client import errors
 from ringlog.client.protocol.mirror import deletion_mark, lineage_of
 from ringlog.client.topic_identity import QueueIdentity
 from tests.fixtures.clients import fill, make_topic, make_topic_at
-from tests.fixtures.mirror import Pair
+from tests.fixtures.mirror import Pair, Site
 from tests.fixtures.waiting import until
 
 WIDE = 100
@@ -83,3 +83,11 @@ def test_a_deletion_is_copied_after_thousands_of_others(pair):
     assert len(deletions.recorded(registry.view(), marks)) == len(marks)
     with pair.mirror():
         until(lambda: not pair.second.admin.list_topics())
+
+
+def test_a_second_request_for_a_wide_topic_learns_that_it_exists(tmp_path, either_registry):
+    """A mirror asks again while a copy is being created, and expects this answer."""
+    with Site(tmp_path, max_partitions=5, **either_registry()) as site:
+        site.admin.create_topic("orders", 4)
+        with pytest.raises(errors.TopicExists):
+            site.admin.create_topic("orders", 4)
