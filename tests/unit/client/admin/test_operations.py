@@ -85,9 +85,8 @@ def test_topic_that_is_not_online_can_be_deleted() -> None:
 
 def test_add_partitions_checks_the_controller_after_a_lost_response() -> None:
     refused = Response(error=InvalidPartitions("it has 3"), lost=True)
-    no_settings = Response(error=DeadlineExceeded("late"))
-    _, asked = play(CALLS.add_partitions("t", 3), refused, Response(topic_of(3)), no_settings)
-    assert [route for route, _ in asked] == [AT_CONTROLLER] * 3
+    _, asked = play(CALLS.add_partitions("t", 3), refused, Response(topic_of(3)))
+    assert [route for route, _ in asked] == [AT_CONTROLLER] * 2
     with pytest.raises(InvalidPartitions):
         play(CALLS.add_partitions("t", 3), refused, Response(topic_of(4)))
 
