@@ -510,7 +510,7 @@ class DeliveryUnknown(DeadlineExceeded, retriable=False):
 
 
 class DeliveryFailed(ClientError):
-    """Deliveries failed in a producer with `raise_on_failure`, or in a `BulkDelivery`.
+    """Deliveries failed that the program has not looked at, or some of a `BulkDelivery`.
 
     `__cause__` is one of their errors. Check each `Delivery`, or `BulkDelivery.failures`, to learn
     which records failed, and whether they may still be stored.

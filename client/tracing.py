@@ -17,7 +17,7 @@ from ringlog._extras import install_command
 from ringlog.client import RecordMetadata
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
-from ringlog.client.producer.delivery import Delivery, failure, outcome
+from ringlog.client.producer.delivery import Delivery, call_at_end, failure, outcome
 from ringlog.client.producer.serializers import Headers, HeadersLike, to_headers
 from ringlog.client.producer.sync import BatchProducer, Transaction
 from ringlog.client.protocol.scheduled import SUFFIX
@@ -105,7 +105,7 @@ class TracedProducer(BatchProducer):
         """Like `BatchProducer.send`, and add the trace context to the headers."""
         with _send_span(topic) as span:
             delivery = super().send(topic, value, key, _with_context(headers), *others, **named)
-            delivery.add_done_callback(functools.partial(_end_send, span))
+            _end_when_stored(span, delivery)
             return delivery
 
 
@@ -133,7 +133,7 @@ class AsyncTracedProducer(AsyncBatchProducer):
         with _send_span(topic) as span:
             headers = _with_context(headers)
             delivery = await super().send(topic, value, key, headers, *others, **named)
-            delivery.add_done_callback(functools.partial(_end_send, span))
+            _end_when_stored(span, delivery)
             return delivery
 
 
@@ -264,7 +264,8 @@ def _span_headers() -> Headers:
 
 def _end_when_stored(span: trace.Span, result: object) -> None:
     if isinstance(result, Delivery | AsyncDelivery):
-        result.add_done_callback(functools.partial(_end_send, span))
+        # `add_done_callback` would make a failure count as seen by the program.
+        call_at_end(result.batch, functools.partial(_end_send, span, result))
         return
     if isinstance(result, RecordMetadata):
         span.set_attributes(_position(result.partition, result.offset))

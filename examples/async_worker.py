@@ -14,7 +14,7 @@ async def main() -> None:
         for topic in ("quote-requests", "quotes"):
             await admin.create_topic(topic, partitions=2, exist_ok=True)
 
-    async with AsyncBatchProducer(value_serializer="json", raise_on_failure=True) as producer:
+    async with AsyncBatchProducer(value_serializer="json") as producer:
         for number in range(100):
             await producer.send("quote-requests", {"kg": 1 + number % 5}, key=f"parcel-{number}")
         await producer.flush()

@@ -23,7 +23,7 @@ with Admin() as admin:
     admin.create_topic("deposits", exist_ok=True)
 
 sent = Envelope(source="shop", type="payment.received", payload=Payment("anna", 1250))
-with BatchProducer(raise_on_failure=True) as producer:
+with BatchProducer() as producer:
     for _ in range(2):  # as if the shop had crashed and sent it again
         producer.send("deposits", key="anna", **sent.to_message())
 

@@ -19,7 +19,7 @@ def ship(record: Record) -> None:
 with Admin() as admin:
     admin.create_topic("shipments", partitions=4, exist_ok=True)
 
-with BatchProducer(raise_on_failure=True) as producer:
+with BatchProducer() as producer:
     for name in ("book", "lamp", "piano"):
         producer.send("shipments", json.dumps({"item": name}), key=name)
     producer.send("shipments", "this is not JSON")

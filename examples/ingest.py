@@ -10,9 +10,8 @@ COUNT = 10_000
 with Admin() as admin:
     admin.create_topic("readings", partitions=4, exist_ok=True)
 
-# With `raise_on_failure`, the end of the block raises if a record was not stored, so there is no
-# need to keep each `Delivery`.
-with BatchProducer(value_serializer="json", compression="lz4", raise_on_failure=True) as producer:
+# The end of the block raises if a record was not stored, so there is no need to keep a `Delivery`.
+with BatchProducer(value_serializer="json", compression="lz4") as producer:
     for number in range(COUNT):
         # `send` only adds the record to a batch. Records with the same key stay in order.
         producer.send("readings", {"celsius": 15 + number % 10}, key=f"sensor-{number % 50}")

@@ -14,7 +14,7 @@ now_ms = int(now.timestamp() * 1000)
 with Admin() as admin:
     admin.create_topic("audit", exist_ok=True)
 
-with BatchProducer(raise_on_failure=True) as producer:
+with BatchProducer() as producer:
     sent = [
         producer.send("audit", f"{age} minutes ago", timestamp_ms=now_ms - age * MINUTE_MS)
         for age in (50, 40, 30, 20, 10)

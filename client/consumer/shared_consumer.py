@@ -47,7 +47,7 @@ class SharedConsumer(Consumer):
         group_id = None if config.group is None else config.group.group_id
         super()._begin(config, self._io.open(client.config, group_id), on_lost, changed)
         self._fetcher.uses_sessions = False
-        self._in_flight.timeouts.warns_at_close = False
+        self._in_flight.timeouts.is_applications = False
 
     def close(self, timeout: float | None = None) -> None:
         """See `Consumer.close`. In an outage, only the first of several waits for the brokers."""

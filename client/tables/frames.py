@@ -13,6 +13,7 @@ import re
 import sys
 from collections.abc import Iterator, Sized, ValuesView
 from contextlib import contextmanager, suppress
+from datetime import datetime
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -61,7 +62,7 @@ class Slice(NamedTuple):
             for cell, text in zip(self.objects[name], as_list(self.batch[name]), strict=True)
         ]
 
-    def timestamps_ms(self, name: str) -> list[int | None]:
+    def timestamps_ms(self, name: str) -> list[int | datetime | None]:
         """Return a column as Unix milliseconds."""
         if name not in self.objects:
             return arrow_rows.timestamps_ms(self.batch[name])

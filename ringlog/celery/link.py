@@ -63,7 +63,10 @@ class Link:
             "client_id": options.client_id,
         }
         self.consumer_io = SharedIo()
-        self.producer = BatchProducer(**self.client_settings, max_block_ms=REQUEST_TIMEOUT_MS)
+        # Each publish confirms its own delivery.
+        self.producer = BatchProducer(
+            **self.client_settings, max_block_ms=REQUEST_TIMEOUT_MS, raise_on_failure=False
+        )
         self._client = self.producer._client  # noqa: SLF001 shared to save a connection
         self._agent = self.producer._agent  # noqa: SLF001 it knows whether that is connected
         self.admin: Admin = _BorrowingAdmin(self._client)

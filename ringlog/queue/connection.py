@@ -33,7 +33,10 @@ class Connection:
             bootstrap_servers, credentials=credentials, client_id="ringlog-queue"
         )
         self.producer = AsyncBatchProducer(
-            bootstrap_servers, credentials=credentials, client_id="ringlog-queue"
+            bootstrap_servers,
+            credentials=credentials,
+            client_id="ringlog-queue",
+            raise_on_failure=False,
         )
 
     def new_consumer(self) -> AsyncConsumer:

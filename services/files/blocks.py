@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
 from ringlog.client.producer.bulk import Records
+from ringlog.client.producer.timestamps import known_times
 from ringlog.services.files.json_records import Content
 
 PIECE_ROWS = 32
@@ -62,8 +63,9 @@ class Rows(NamedTuple):
             yield block.cut(start), Records(*zip(*valid, strict=True))
 
 
-def with_headers(records: Records, added: tuple[tuple[str, bytes], ...]) -> Records:
+def ready_to_send(records: Records, added: tuple[tuple[str, bytes], ...]) -> Records:
     """Append headers to those of each record. None stands for none, which is faster to send."""
+    records = records._replace(timestamps=known_times(records.timestamps))  # the reader has checked
     if any(records.headers):
         return records._replace(headers=[own + added or None for own in records.headers])
     return records._replace(headers=[added or None] * len(records.values))

@@ -147,7 +147,7 @@ def test_a_moment_with_a_wrong_date_leaves_the_recent_ids_of_duplicate_filters(
         closing(duplicates.DuplicateFilter(tmp_path, "test")) as acked,
     ):
         calls = []
-        handle = idempotent(store, key=str)(calls.append)
+        handle = idempotent(store, key=str, name="test")(calls.append)
         for number, error_ms in ((1, 0), (2, 0), (3, 0), (4, YEAR_MS)):
             now_ms = NOW_MS + number + error_ms
             handle(number)

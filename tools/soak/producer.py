@@ -82,6 +82,7 @@ class VerifiableProducer(Worker):
         with BatchProducer(
             load.bootstrap_servers,
             client_id=self.client.name,
+            raise_on_failure=False,
             linger_ms=5,
             max_block_ms=load.delivery_timeout_ms,
             delivery_timeout_ms=load.delivery_timeout_ms,

@@ -3,6 +3,13 @@
 With `ack_policy="commit"` there is no such timeout, except for records that could not be
 deserialized, which `commit` does not ack. `client.consumer.poll_liveness` watches the polls.
 
+The default timeout has two exceptions, for the loops of programs that know nothing of it:
+
+- The record that the application is working on has `max_processing_ms`. Its ack timeout starts only
+  when the application asks for the next record.
+- If the application has never answered a record, an overdue one is returned without an attempt, and
+  the next poll raises.
+
 An application is *starved* when it waits for more records before it acknowledges, while
 poison-record isolation withholds more records until it has acknowledged. This deadlock is handled
 specially:
@@ -16,6 +23,7 @@ specially:
 import logging
 from collections.abc import Iterable, Sequence
 
+from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.acks.in_flight_blocks import (
     ACKED,
     NOT_SEEN,
@@ -29,11 +37,15 @@ from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
 
+ACK_TIMEOUT_MS = 30_000
+
 _NEVER_ACKS = (
     "%s: record %d was not acknowledged within %d ms, and this consumer has "
-    "acknowledged nothing so far: call ack(record) for each record, or set "
-    "ack_policy='after'; if you collect records over several polls, set "
-    "ack_policy='commit', which has no timeout for each record"
+    "acknowledged nothing so far"
+)
+_HOW_TO_ACK = (
+    "call ack(record) for each record, or set ack_policy='after'; if you collect records over "
+    "several polls, set ack_policy='commit', which has no timeout for each record"
 )
 _CLOSED_WITHOUT_ACKS = (
     "this consumer acknowledged none of its records, so group %r will get them all again. Unlike "
@@ -54,7 +66,7 @@ class AckTimeouts:
     def __init__(self) -> None:
         self.waits_for_commit = False
         """Whether `ack_policy` is "commit"."""
-        self.warns_at_close = True
+        self.is_applications = True
         """False if a library polls ahead of its application, which may have seen no record."""
         self.last_ack_ms = 0
         """The time at which an acknowledgement from the application was last noticed."""
@@ -67,6 +79,10 @@ class AckTimeouts:
         """The partition for which the end of isolation is requested, until the response arrives."""
         self.is_refused = False
         """Whether the coordinator refused to end isolation."""
+        self.never_acks: RinglogError | None = None
+        """The error that the next poll raises."""
+        self._working: tuple[tuple[Block, int] | None, int] = None, 0
+        """The last record that the application has received, and since when it has had it."""
         self._grace_until_ms = 0
         """A record that times out before this time was in flight while the application starved."""
         self._has_new_ack = self._skip_warning = False
@@ -91,8 +107,36 @@ class AckTimeouts:
 
     def warn_unless_answered(self, group_id: str) -> None:
         """Call this when a consumer that has delivered records closes normally."""
-        if self.warns_at_close and not self._skip_warning:
+        if self.is_applications and not self._skip_warning:
             log.warning(_CLOSED_WITHOUT_ACKS, group_id)
+
+    def raise_if_never_acks(self) -> None:
+        """Raise, once for each timeout, if the application evidently answers no record."""
+        if (error := self.never_acks) is not None:
+            self.never_acks = None
+            raise error
+
+    def spare_current(
+        self, current: tuple[Block, int] | None, now_ms: int, timeout_ms: int, longest_ms: int
+    ) -> None:
+        """Restart the default timeout of the record that the application is working on.
+
+        `current` is the last record that it has received, unless it has asked for more since.
+        """
+        if current != self._working[0]:
+            self._working = current, now_ms
+        if current is None or not self._has_exceptions(timeout_ms):
+            return
+        block, place = current
+        if block.poll_batch is not None:
+            since_ms = max(self._working[1], self.last_ack_ms)  # it has moved on with each ack
+            if now_ms < since_ms + longest_ms - timeout_ms:
+                block.poll_batch.restart(now_ms)
+        elif now_ms < self._working[1] + longest_ms - timeout_ms:
+            block.restart_timeout_of_last(place, now_ms)
+
+    def _has_exceptions(self, timeout_ms: int) -> bool:
+        return self.is_applications and timeout_ms == ACK_TIMEOUT_MS and not self.waits_for_commit
 
     def check(
         self,
@@ -203,12 +247,24 @@ class AckTimeouts:
                 for start, end in block.skipped_before(*poll_batch.reached):
                     self._expire(deliveries, block, start, end, timeout_ms)
 
+    def _is_working_on(self, block: Block, place: int) -> bool:
+        if (current := self._working[0]) is None:
+            return False
+        if block.poll_batch is not None:
+            return block.poll_batch is current[0].poll_batch
+        return (block, place) == current
+
     def _expire(
         self, deliveries: PartitionDeliveries, block: Block, start: int, end: int, timeout_ms: int
     ) -> None:
         if not self._skip_warning:
+            text = _NEVER_ACKS % (deliveries.partition, block.base + start, timeout_ms)
+            if self._has_exceptions(timeout_ms) and not self._is_working_on(block, start):
+                self.never_acks = InvalidArgument(text, hint=_HOW_TO_ACK)
+                deliveries.fail(block, start, end, RELEASED, NOT_SEEN)
+                return
             self._skip_warning = True
-            log.warning(_NEVER_ACKS, deliveries.partition, block.base + start, timeout_ms)
+            log.warning("%s: %s", text, _HOW_TO_ACK)
         deliveries.fail(block, start, end, ACK_TIMEOUT, _timeout_reason(timeout_ms))
 
 

@@ -87,13 +87,14 @@ def test_replay_takes_datetimes(broker):
         assert [one.offset for one in consumer.replay("t", times[1], local)] == [1]
 
 
-def test_timestamp_in_seconds_is_warned_about_once(broker, clients, caplog):
+def test_timestamp_in_seconds_is_refused(broker, clients):
     make_topic(broker.address, "t")
+    early = datetime(1972, 1, 1, tzinfo=UTC)
     with clients.producer(broker.address) as producer:
-        for timestamp_ms in (0, 1_700_000_000_000, 1_700_000_000, 1_700_000_001):
-            producer.send("t", b"", timestamp_ms=timestamp_ms)
-    (warning,) = [line for line in caplog.messages if "multiply it by 1000" in line]
-    assert warning.startswith("timestamp_ms=1700000000 is")
+        with pytest.raises(InvalidArgument, match="multiply it by 1000"):
+            producer.send("t", b"", timestamp_ms=1_700_000_000)
+        sent = [producer.send("t", b"", timestamp_ms=time) for time in (0, 5, early)]
+        assert [one.result().timestamp for one in sent] == [0, 5, early.timestamp() * 1000]
 
 
 def test_exist_ok_returns_the_topic_as_it_is(broker):

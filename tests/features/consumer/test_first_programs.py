@@ -121,7 +121,7 @@ def test_an_acked_false_warns_once(broker, clients, caplog):
 def test_idempotent_can_retry_a_false_but_not_a_reject(member, caplog):
     calls = []
 
-    @idempotent(MemoryStore(), retry_on_false=True)
+    @idempotent(MemoryStore(), retry_on_false=True, name="test")
     def handle(record):
         calls.append(record.offset)
         if record.offset == 0:
@@ -135,7 +135,7 @@ def test_idempotent_can_retry_a_false_but_not_a_reject(member, caplog):
 
 
 def test_idempotent_can_retry_the_false_of_a_coroutine():
-    @idempotent(MemoryStore(), retry_on_false=True)
+    @idempotent(MemoryStore(), retry_on_false=True, name="test")
     async def handle(_):
         return False
 

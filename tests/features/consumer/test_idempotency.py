@@ -53,7 +53,7 @@ def wrap(request):
     """Makes a function idempotent, as it is or as a coroutine function, for blocking callers."""
 
     def in_loop(store, handler, **options):
-        @idempotent(store, **options)
+        @idempotent(store, **{"name": "test"} | options)
         async def handle(message):
             return handler(message)
 
@@ -61,7 +61,9 @@ def wrap(request):
 
     if request.param == "asyncio":
         return in_loop
-    return lambda store, handler, **options: idempotent(store, **options)(handler)
+    return lambda store, handler, **options: idempotent(store, **{"name": "test"} | options)(
+        handler
+    )
 
 
 def sell(store, message):
@@ -122,7 +124,7 @@ def test_memory_store_runs_different_ids_concurrently():
 
 def test_default_ids(store):
     seen = []
-    handle = idempotent(store)(seen.append)
+    handle = idempotent(store, name="test")(seen.append)
     new = [
         ORDER,
         Envelope(id="1", source="till", type="sold"),
@@ -139,18 +141,29 @@ def test_default_ids(store):
 def test_handlers_share_ids_only_if_they_share_a_name(store):
     seen = []
 
-    def bill(_):
-        seen.append("bill")
-
-    def ship(_):
-        seen.append("ship")
-
-    for handler, name in [(bill, None), (ship, None), (bill, "same"), (ship, "same")]:
-        idempotent(store, name=name, key=lambda message: message["id"])(handler)({"id": 0})
+    for call, name in [("bill", "one"), ("ship", "other"), ("bill", "same"), ("ship", "same")]:
+        handle = idempotent(store, name=name, key=lambda _: 0)(seen.append)
+        handle(call)
     assert seen == ["bill", "ship", "bill"]
 
 
-@pytest.mark.parametrize("handler", [lambda _: None, partial(print, "sold")])
+class Webhook:
+    def deliver(self, _message): ...
+
+    __call__ = deliver
+
+
+def closure_for(partner):
+    def deliver(_message):
+        partner.deliver(None)
+
+    return deliver
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [lambda _: None, partial(print, "sold"), Webhook().deliver, Webhook(), closure_for(Webhook())],
+)
 def test_handler_without_a_name_of_its_own_must_be_given_one(handler):
     with pytest.raises(InvalidArgument, match="pass name="):
         idempotent(MemoryStore())(handler)
@@ -173,7 +186,7 @@ def test_mistakes_are_explained(database, tmp_path):
     with pytest.raises(InvalidArgument, match="never be awaited"):
         idempotent(database, name="sleep")(lambda _: asyncio.sleep(0))(ORDER)
     with pytest.raises(InvalidArgument, match="deadlock"):
-        idempotent(database, name="outer")(idempotent(database)(print))(ORDER)
+        idempotent(database, name="outer")(idempotent(database, name="test")(print))(ORDER)
 
 
 def test_writes_commit_and_roll_back_with_the_id(database, wrap, tmp_path):
@@ -204,12 +217,12 @@ def test_swallowed_rollback_is_a_failure(database):
 
     for _ in range(2):
         with pytest.raises(RinglogError, match="rolled back"):
-            idempotent(database)(handler)(ORDER)
+            idempotent(database, name="test")(handler)(ORDER)
 
 
 @pytest.mark.parametrize("turns", range(1, 6))
 def test_cancellation_at_any_point_leaves_the_store_usable(database, tmp_path, turns):
-    @idempotent(database)
+    @idempotent(database, name="test")
     async def handle(message):
         sell(database, message)
         await asyncio.sleep(0)
@@ -227,7 +240,7 @@ def test_cancellation_at_any_point_leaves_the_store_usable(database, tmp_path, t
 
 
 def test_event_loop_runs_while_another_connection_holds_the_database(database, tmp_path):
-    @idempotent(database)
+    @idempotent(database, name="test")
     async def handle(message):
         sell(database, message)
 
@@ -301,9 +314,9 @@ def test_a_record_that_its_handler_has_failed_is_handled_again(broker, database,
     def handle(record):
         calls.append(record)
         if form == "asyncio":
-            asyncio.run(idempotent(database)(book_async)(record))
+            asyncio.run(idempotent(database, name="test")(book_async)(record))
         else:
-            idempotent(database)(book)(ORDER if form == "envelope" else record)
+            idempotent(database, name="test")(book)(ORDER if form == "envelope" else record)
 
     make_topic(broker.address, "t")
     with BatchProducer(broker.address) as producer:

@@ -343,7 +343,7 @@ def test_redrive_passes_a_dead_letter_that_was_lost_to_damage(tmp_path):
         with member(broker.address) as consumer:
             for record in read(consumer, 3):
                 consumer.reject(record)
-            gaps.finished(broker.address, end=3)
+                gaps.finished(broker.address, end=record.offset + 1)  # each gets its own batch
         dead_letters = admin.list_dead_letters("t", "g")[0].record.topic
     gaps.damage_and_repair(tmp_path, b"[?]", dead_letters)
     with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:

@@ -107,7 +107,7 @@ class WithTransactions(TransactionTestCase):
         counts = lambda: (Group.objects.count(), OutboxRow.objects.count())
         record = Record(topic="orders")
 
-        @idempotent(DjangoStore())
+        @idempotent(DjangoStore(), name="test")
         def book(record):
             Group.objects.create(name="buyers")
             outbox.send("invoices", 1)
@@ -122,7 +122,7 @@ class WithTransactions(TransactionTestCase):
 
     def test_async_handler_is_refused(self):
         async def book(record): ...
-        self.assertRaises(InvalidArgument, idempotent(DjangoStore()), book)
+        self.assertRaises(InvalidArgument, idempotent(DjangoStore(), name="test"), book)
 """
 
 

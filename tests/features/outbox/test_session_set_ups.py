@@ -35,7 +35,7 @@ def check_store_on(shop, engine):
     )
     losing = []
 
-    @idempotent(store)
+    @idempotent(store, name="test")
     def book(record):
         store.session.add(Account(id=now_ms[0] + record.offset))
         store.session.flush()
@@ -246,7 +246,7 @@ def test_running_task_fails_the_call_and_cannot_commit_later(shop):
             await scoped.commit()
         await scoped.remove()
 
-    @idempotent(store)
+    @idempotent(store, name="test")
     async def book(_record):
         tasks.append(asyncio.create_task(save()))
         await has_written.wait()
@@ -269,7 +269,7 @@ def test_finished_task_that_leaves_its_session_open_fails_the_call(small_shop):
     async def save():
         scoped.add(Account(id=1))
 
-    @idempotent(AsyncSQLAlchemyStore(scoped, Base.metadata))
+    @idempotent(AsyncSQLAlchemyStore(scoped, Base.metadata), name="test")
     async def book(_record):
         await asyncio.create_task(save())
 
@@ -301,7 +301,7 @@ def test_child_task_may_not_write_to_its_own_session(shop):
         finally:
             await scoped.remove()
 
-    @idempotent(store)
+    @idempotent(store, name="test")
     async def book(record):
         await asyncio.create_task(save(record.offset))
 
@@ -319,7 +319,7 @@ def test_child_task_may_not_write_to_its_own_session(shop):
 def test_failed_flush_that_the_handler_swallows_is_not_a_success(small_shop):
     small_shop.sql("INSERT INTO account VALUES (1, 0)")
 
-    @idempotent(small_shop.store)
+    @idempotent(small_shop.store, name="test")
     def book(_record):
         small_shop.store.session.add(Account(id=1))
         with suppress(sa.exc.IntegrityError):
@@ -362,7 +362,7 @@ def test_session_that_reads_from_a_replica(small_shop, second):
 
     store = SQLAlchemyStore(sessionmaker(class_=Splitting), Base.metadata)
 
-    @idempotent(store)
+    @idempotent(store, name="test")
     def book(_record):
         store.session.get(Account, 1)
         store.session.add(Account(id=1))

@@ -47,7 +47,7 @@ def rolls_back(session):
 def test_id_writes_and_events_commit_together(shop, then, error):
     steps = [then, lambda _: None]
 
-    @idempotent(shop.store)
+    @idempotent(shop.store, name="test")
     def book(_record):
         session = shop.store.session
         session.add(Account(id=1))
@@ -67,7 +67,7 @@ def test_id_writes_and_events_commit_together(shop, then, error):
 
 @pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
 def test_swallowed_error_is_not_a_success(shop):
-    @idempotent(shop.store)
+    @idempotent(shop.store, name="test")
     def book(_record):
         with suppress(sa.exc.DBAPIError):
             shop.store.session.execute(sa.text("SELECT 1 / 0"))
@@ -113,7 +113,7 @@ def test_rejected_message_commits_its_writes_without_its_id(small_shop, local):
     local.produce("orders", "bad")
     with Consumer("orders", group_id="shop", bootstrap_servers=local.address) as consumer:
 
-        @idempotent(small_shop.store)
+        @idempotent(small_shop.store, name="test")
         def book(record):
             is_first = not accounts(small_shop)
             small_shop.store.session.add(Account(id=1 if is_first else 2))
@@ -162,7 +162,7 @@ def test_async_store(shop):
     in_loop = AsyncOutbox(Base.metadata)
     is_waiting = asyncio.Event()
 
-    @idempotent(store)
+    @idempotent(store, name="test")
     async def book(record):
         store.session.add(Account(id=record.offset))
         await in_loop.send(store.session, "invoices", record.offset)
@@ -205,7 +205,7 @@ def test_misuse_is_explained(small_shop):
     with pytest.raises(InvalidArgument, match="only while a handler runs"):
         _ = store.session
     with pytest.raises(InvalidArgument, match="use AsyncSQLAlchemyStore"):
-        idempotent(store)(in_loop)
+        idempotent(store, name="test")(in_loop)
     with pytest.raises(InvalidArgument, match="only the outer handler"):
         idempotent(store, name="outer")(inner)(RECORD)
     with pytest.raises(InvalidArgument, match=r"Base\.metadata"):

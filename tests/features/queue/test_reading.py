@@ -184,6 +184,17 @@ async def test_named_readers_resume_after_shutdown(broker):
 
 
 @with_session
+async def test_a_shutdown_during_an_exception_saves_no_offset(broker):
+    await filled(10, num_buckets=1)
+    await (await queue.read("q", name="job")).get(4)
+    try:
+        raise KeyError
+    except KeyError:
+        await restart_session(broker)
+    assert len(await (await queue.read("q", name="job")).get()) == 10
+
+
+@with_session
 async def test_records_after_the_last_commit_are_read_again_with_their_ids(broker):
     await filled(10, num_buckets=1)
     first = await queue.read("q", name="job")

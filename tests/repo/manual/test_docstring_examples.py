@@ -28,7 +28,7 @@ def test_the_examples_send_process_and_redrive(broker, monkeypatch):
     stored = []
     with Admin() as admin:
         admin.create_topic("orders")
-        with BatchProducer(raise_on_failure=True) as producer:
+        with BatchProducer() as producer:
             run_examples(BatchProducer, producer=producer)
         with Consumer("orders", group_id="readers") as consumer:
             run_examples(Consumer, consumer=consumer, ship=shipped.append, store_all=stored.extend)

@@ -63,7 +63,7 @@ def _fill(address: str, name: str, values: list[str], rng: random.Random) -> str
         config = {"cleanup.policy": "compact"}
     with (
         Admin(address) as admin,
-        BatchProducer(address, raise_on_failure=True, **PRODUCERS[name]) as producer,
+        BatchProducer(address, **PRODUCERS[name]) as producer,
     ):
         admin.create_topic(topic, PARTITIONS, config=config)
         for count, number in enumerate(numbers, 1):

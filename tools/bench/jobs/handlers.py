@@ -71,7 +71,7 @@ def measure(
     rows = real(records, logs)
     value_bytes = total_value_bytes(rows)
     with working_directory(folder, 4 * value_bytes) as workdir, running_broker(workdir) as address:
-        with Admin(address) as admin, BatchProducer(address, raise_on_failure=True) as producer:
+        with Admin(address) as admin, BatchProducer(address) as producer:
             admin.create_topic(TOPIC, partitions=PARTITIONS)
             for value, key, headers in rows:
                 producer.send(TOPIC, value, key, headers)

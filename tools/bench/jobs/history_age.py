@@ -125,7 +125,7 @@ class _Trial:
         elections = -self._epochs()
         self._expire()
         totals = defaultdict[str, float](float)
-        with BatchProducer(self._cluster.addresses, raise_on_failure=True) as producer:
+        with BatchProducer(self._cluster.addresses) as producer:
             for _ in range(runs):
                 self._admin.alter_topic(TOPIC, {"local.retention.bytes": "-2"})
                 for number, (value, key, headers) in enumerate(rows):

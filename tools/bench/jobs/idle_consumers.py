@@ -61,7 +61,7 @@ def _idle(broker: BrokerProcess, mode: str, count: int, seconds: int) -> dict[st
             running.append(threads.submit(consumer.run, lambda _: handled.release()))
 
         def reach_all() -> None:
-            with BatchProducer(broker.address, raise_on_failure=True) as producer:
+            with BatchProducer(broker.address) as producer:
                 producer.send(TOPIC, b"")
             for reached in range(count):
                 if not handled.acquire(timeout=TIMEOUT_S):

@@ -50,7 +50,7 @@ def measure(folder: Path | None, *, records: int) -> Grid:
 def _fill(address: str, topic: str, jobs: int, compression: Literal["lz4"] | None) -> None:
     with Admin(address) as admin:
         admin.create_topic(topic, partitions=1)
-    with BatchProducer(address, compression=compression, raise_on_failure=True) as producer:
+    with BatchProducer(address, compression=compression) as producer:
         for _ in range(jobs):
             producer.send(topic, os.urandom(JOB_BYTES // 2).ljust(JOB_BYTES))
 

@@ -167,7 +167,7 @@ def _ingests(address: str, rows: list[Row], runs: int) -> dict[str, dict[str, fl
 
 
 def _ingest(address: str, topic: str, config: dict[str, str], rows: list[Row]) -> float:
-    with Admin(address) as admin, BatchProducer(address, raise_on_failure=True) as producer:
+    with Admin(address) as admin, BatchProducer(address) as producer:
         admin.create_topic(topic, PARTITIONS, config=config)
         began_s = time.perf_counter()
         for value, key, headers in rows * INGEST_PASSES:

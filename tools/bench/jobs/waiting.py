@@ -168,7 +168,7 @@ def measure(
 
 def _fill(address: str, case: _Case, rows: list[Row], calls: int) -> str:
     topic = f"waiting-{uuid.uuid4().hex}"
-    with Admin(address) as admin, BatchProducer(address, raise_on_failure=True) as producer:
+    with Admin(address) as admin, BatchProducer(address) as producer:
         admin.create_topic(topic, partitions=case.partitions)
         for key, (value, _, headers) in zip(case.keys(calls), cycle(rows)):
             producer.send(topic, value, b"%d" % key, headers)

@@ -80,9 +80,7 @@ class _Jobs:
 class _RinglogJobs(_Jobs):
     def ingest(self) -> float:
         topic = self.new_topic()
-        with BatchProducer(
-            self.address, value_serializer="json", raise_on_failure=True
-        ) as producer:
+        with BatchProducer(self.address, value_serializer="json") as producer:
             began_s = time.perf_counter()
             for event in self.events:
                 producer.send(topic, event, event["host"])

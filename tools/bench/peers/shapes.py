@@ -63,9 +63,7 @@ class _RinglogTopic:
         config = {"cleanup.policy": "compact"} if log.is_compacted else {}
         with (
             Admin(self._address) as admin,
-            BatchProducer(
-                self._address, batch_size=log.batch_records, raise_on_failure=True
-            ) as producer,
+            BatchProducer(self._address, batch_size=log.batch_records) as producer,
         ):
             admin.create_topic(self._topic, PARTITIONS, config=config)
             for count, row in enumerate(log.written(), 1):

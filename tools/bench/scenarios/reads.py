@@ -123,7 +123,7 @@ def _fill(address: str, records: int) -> int:
     """Send the orders, and return the mean size of their values."""
     rng = random.Random(0)  # noqa: S311 not for cryptography
     total_bytes = 0
-    with Admin(address) as admin, BatchProducer(address, raise_on_failure=True) as producer:
+    with Admin(address) as admin, BatchProducer(address) as producer:
         admin.create_topic(TOPIC, PARTITIONS)
         for number in range(records):
             order = random_order(rng, number)

@@ -97,9 +97,7 @@ def _compare(send: Send, values: Sequence[Any], encode: Encode, runs: int) -> di
 
 
 def _send(address: str, values: Sequence[Any], encode: Encode | None) -> float:
-    with BatchProducer(
-        address, value_serializer=None if encode else "json", raise_on_failure=True
-    ) as producer:
+    with BatchProducer(address, value_serializer=None if encode else "json") as producer:
         producer.send(TOPIC, "connect").result()
         start = time.process_time()
         for value in values:
@@ -109,7 +107,7 @@ def _send(address: str, values: Sequence[Any], encode: Encode | None) -> float:
 
 
 def _send_envelopes(address: str, values: Sequence[Any], encode: Encode | None) -> float:
-    with BatchProducer(address, raise_on_failure=True) as producer:
+    with BatchProducer(address) as producer:
         producer.send(TOPIC, "connect").result()
         start = time.process_time()
         for value in values:

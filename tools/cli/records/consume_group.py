@@ -174,7 +174,7 @@ def _write(consumer: Consumer, records: list[Record], write: Callable[[Record], 
     Records that were reassigned to another member while a write blocked are skipped.
     """
     # If the first write fails, advice about `ack` would only mislead.
-    consumer._in_flight.timeouts.warns_at_close = False  # noqa: SLF001 not for applications
+    consumer._in_flight.timeouts.is_applications = False  # noqa: SLF001 not for applications
     chunks = []
     # The processing deadline runs only for the first unacknowledged record of a poll. That is
     # always the first record of a chunk, because each chunk is acked in reverse order. Extend all

@@ -13,7 +13,7 @@ from ringlog.client.errors import ClientError, InvalidArgument, RinglogError, re
 from ringlog.client.jobs.positions import FileState, JobFormat, file_state
 from ringlog.client.jobs.writer import STEP_BYTES, JobWriter, Step
 from ringlog.services.files.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
-from ringlog.services.files.blocks import Block, with_headers
+from ringlog.services.files.blocks import Block, ready_to_send
 from ringlog.services.files.folders import InputFile
 from ringlog.services.files.formats.archives import DamagedArchive
 from ringlog.services.files.input_files import InputFiles
@@ -288,7 +288,7 @@ class FileJob:
             size_bytes = sum(map(len, block.rows))
             if parsed.values is not block.rows:  # both are held until the commit
                 size_bytes += sum(map(len, filter(None, parsed.values)))
-            records = with_headers(parsed, self.headers)
+            records = ready_to_send(parsed, self.headers)
             yield Step(part, position, records, size_bytes, self.partition, refuse)
 
     def _refuse(

@@ -18,6 +18,7 @@ from ringlog.client.errors import (
     ClientClosed,
     ClientForked,
     DeadlineExceeded,
+    DeliveryFailed,
     DeliveryUnknown,
     InvalidArgument,
     NoBrokerReachable,
@@ -256,7 +257,8 @@ async def test_flush_timeout_reports_the_pending_count_and_can_be_retried(
     deliveries = [await producer.send("t", b"x") for _ in range(3)]
     with pytest.raises(DeadlineExceeded, match="3 deliveries"):
         await producer.flush(timeout=0.05)
-    await producer.flush()
+    with pytest.raises(DeliveryFailed, match="3 record"):
+        await producer.flush()
     assert all(one.done() for one in deliveries)
     assert isinstance(await deliveries[0].exception(), DeliveryUnknown)
     await producer.flush()
@@ -293,7 +295,8 @@ async def test_send_during_close_is_rejected(broker: ScriptedBroker) -> None:
     await asyncio.sleep(0)
     with pytest.raises(ClientClosed):
         await producer.send("t", b"y")
-    await closing
+    with pytest.raises(DeliveryFailed):
+        await closing
 
 
 @looped

@@ -28,6 +28,8 @@ class Client:
         self.closed = asyncio.Event()
         at_loop_end.watch(self)
 
+    unseen = None
+
     def pending_records(self) -> int:
         return 7
 

@@ -14,6 +14,7 @@ from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.record_decoder import Sink
 from ringlog.client.errors import ClientClosed, DeserializationFailed, PartitionDamaged
 from ringlog.client.fetch.fetcher import BeyondEnd, Lost
+from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.client.runtime.signal_safe import Monitor
@@ -59,7 +60,9 @@ def mock_group(world):
     group.has_events = group.is_idle = False
     failures = SimpleNamespace(is_paused=False, limit_take=lambda most: most)
     group.core = SimpleNamespace(
-        failures=failures, member=SimpleNamespace(session_left_ms=lambda _now_ms: 1)
+        in_flight=InFlightRecords(),
+        failures=failures,
+        member=SimpleNamespace(session_left_ms=lambda _now_ms: 1),
     )
     return group
 

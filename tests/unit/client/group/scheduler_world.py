@@ -5,6 +5,7 @@ from typing import cast
 
 from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, IdleSemaphore
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.acks.held_acks import HeldAcks
 from ringlog.client.group.leases import LeaseBacklog
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import ProcessingLimits
@@ -46,6 +47,8 @@ class PrefetchedRecords:
                 is_in_sequence=False,
             ),
             has_events=False,
+            has_batch_handler=False,
+            held_acks=HeldAcks(),
             failures=SimpleNamespace(is_paused=False),
             review_busy_keys=lambda: None,
             backlog=LeaseBacklog(),

@@ -20,6 +20,7 @@ from ringlog.client.errors import (
     ClientClosed,
     ClientForked,
     DeadlineExceeded,
+    DeliveryFailed,
     DeliveryUnknown,
     InvalidArgument,
     NoBrokerReachable,
@@ -463,6 +464,6 @@ def test_concurrent_close_waits_for_the_records_and_aborts_none(
         assert not delivery.done()
 
     flush = BatchProducer.flush
-    with mock.patch.object(BatchProducer, "flush", close_again):
+    with mock.patch.object(BatchProducer, "flush", close_again), pytest.raises(DeliveryFailed):
         producer.close()
     assert delivery.done()

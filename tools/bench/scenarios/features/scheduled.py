@@ -37,7 +37,7 @@ def measure(
         working_directory(folder, 1_000 * pending) as workdir,
         running_process(BrokerProcess(workdir)) as broker,
         Admin(broker.address) as admin,
-        BatchProducer(broker.address, raise_on_failure=True) as producer,
+        BatchProducer(broker.address) as producer,
     ):
         admin.create_topic(TOPIC, PARTITIONS)
         before = usage_of(broker.pid).rss_bytes

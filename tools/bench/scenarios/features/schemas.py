@@ -47,7 +47,7 @@ def _fill(address: str, count: int) -> None:
     from ringlog.services.schema_registry import checks  # needs the `schemas` extra
 
     fields = [{"name": f"field_{number}", "type": "string"} for number in range(FIELDS)]
-    with BatchProducer(address, raise_on_failure=True) as producer:
+    with BatchProducer(address) as producer:
         for offset in range(count):
             text = json.dumps({"type": "record", "name": f"Event{offset}", "fields": fields})
             parsed = checks.run(Job("parse", Source("AVRO", text, (), ())))

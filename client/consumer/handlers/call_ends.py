@@ -1,0 +1,120 @@
+"""What a worker of `run` does when its handler has returned a value or has sent records."""
+
+import concurrent.futures
+
+from ringlog.client.consumer.handlers.scheduler import Turn
+from ringlog.client.decisions import RejectRecord, decision_in
+from ringlog.client.group.acks.held_acks import MAX_HELD, Acknowledger
+from ringlog.client.network.operations import StateCondition
+from ringlog.client.record import Record
+from ringlog.client.runtime import handler_sends
+from ringlog.client.runtime.handler_sends import Sent
+
+
+class CallEnds:
+    """Decides when the records of one worker are acked. Create it in the worker's own context.
+
+    All calls share one `Call` until one of them sends a record, so that a handler that never sends
+    pays nothing. From then on, each call has its own.
+    """
+
+    def __init__(self, consumer: Acknowledger, turn: Turn, changed: StateCondition) -> None:
+        self.consumer = consumer
+        self._changed = changed
+        self._core = turn.core
+        self._held = turn.core.held_acks
+        self._call = handler_sends.begin_call()
+        self._failures = self._held.failures
+        """The count of `HeldAcks` when the last call ended."""
+        assert self._call.sent is not None
+        self.first_sends = self._call.sent
+        """Not empty from this worker's first send on."""
+        self.has_held = self._held.is_used
+        """While this and `first_sends` are empty, a handler's record can be acked at once."""
+
+    def wait(self, record: Record, done: object) -> object:
+        """Wait for what must end before the record is answered. Return the handler's result."""
+        if isinstance(done, concurrent.futures.Future):
+            done = done.result()
+        if self._must_confirm(record):
+            handler_sends.confirm()
+        while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
+            batch.wait(None, told=True, again=True)
+        return done
+
+    def must_wait(self, record: Record, done: object) -> bool:
+        """Return False if `wait_async` would have nothing to do."""
+        return (
+            (done is not None and _is_future(done))
+            or self._must_confirm(record)
+            or len(self._held.calls) >= MAX_HELD
+        )
+
+    async def wait_async(self, record: Record, done: object) -> object:
+        """Like `wait`, in a task."""
+        import asyncio  # as below
+
+        if isinstance(done, concurrent.futures.Future | asyncio.Future):
+            done = await asyncio.wrap_future(done)
+        if self._must_confirm(record):
+            await handler_sends.confirm_async()
+        while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
+            await handler_sends.completion_of(batch)
+        return done
+
+    def _must_confirm(self, record: Record) -> bool:
+        """Return True if the failure policy needs the outcome of this call before the next."""
+        core = self._core
+        return record.attempt > 1 or core.has_batch_handler or core.failures.is_paused
+
+    def ack(self, record: Record) -> bool:
+        """Ack a successful call's record once its sends are stored. False means too late."""
+        failures = self._failures
+        sent = self._end_call()
+        core = self._core
+        has_new_failure = failures != self._failures
+        if core.has_batch_handler or not (sent or self._held.calls or has_new_failure):
+            return self.consumer.ack(record)
+        for one in sent:
+            if one.batch.seen:
+                sent = handler_sends.without_seen(sent)
+                break
+        # A record that the handler has answered itself cannot fail any more, so its failed sends
+        # must raise in the producer.
+        is_open = core.in_flight.is_still_open(record)
+        if is_open:
+            self._held.hold(self, record, sent, failures)
+        return is_open
+
+    def take_back_if_overtaking(self, record: Record) -> bool:
+        """Take a record back if it must follow the retry of an older one, and say so."""
+        with self._changed:
+            is_taken = self._core.take_back_if_overtaking(record)
+            if is_taken:
+                self._changed.notify_all()
+        return is_taken
+
+    def on_failed(self, error: BaseException | None = None) -> None:
+        """End a call whose record is not acked."""
+        sent = self._end_call()
+        if error is None or not isinstance(decision_in(error), RejectRecord):
+            handler_sends.mark_seen(sent)  # the retry sends them again
+
+    def _end_call(self) -> list[Sent]:
+        self._failures = self._held.failures
+        if not self.first_sends:
+            return []
+        call = self._call
+        sent = call.sent or []
+        call.sent = None
+        self._call = handler_sends.begin_call()
+        if sent is self.first_sends:
+            sent = sent.copy()
+            self.first_sends[:] = [None]  # type: ignore[list-item]  # it must keep no delivery
+        return sent
+
+
+def _is_future(done: object) -> bool:
+    import asyncio  # the blocking clients do not load it
+
+    return isinstance(done, concurrent.futures.Future | asyncio.Future)

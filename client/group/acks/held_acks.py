@@ -1,0 +1,135 @@
+"""Holds back the ack of a handler's record until the records that its call has sent are stored.
+
+The worker does not wait. It queues the call and goes on, and each batch of the producer answers the
+calls at the head of the queue when it completes: an ack, or a nack if a delivery has failed.
+
+While any call is held, every later call queues behind it, even one that has sent nothing. So if a
+record fails, no later record of its key has been acked. Those are then taken back instead, and the
+group delivers them again after the retry.
+"""
+
+import threading
+from collections import deque
+from functools import partial
+from typing import TYPE_CHECKING, Protocol
+
+from ringlog.client.errors import own_copy
+from ringlog.client.group.failure_reasons import Reason
+from ringlog.client.health import Health
+from ringlog.client.record import Record
+from ringlog.client.runtime.handler_sends import Sent, errors_of, mark_seen
+
+if TYPE_CHECKING:
+    from ringlog.client.producer.batching.batch import Batch
+
+MAX_HELD = 10_000
+"""With so many held calls, the workers wait. That bounds the calls that a crash repeats."""
+
+SLOW_MS = 5_000
+"""The age of the oldest delivery from which `health` reports the wait."""
+
+CHECK_MS = 10
+"""The interval at which a stopping consumer looks whether calls are still held."""
+
+
+class Acknowledger(Protocol):
+    """The consumer methods that a worker uses to acknowledge records."""
+
+    def ack(self, record: Record, /) -> bool:
+        """Mark the record as processed."""
+
+    def nack(self, record: Record, delay_ms: int | None = None, /, reason: Reason = "") -> bool:
+        """Mark the record as failed."""
+
+    def reject(self, record: Record, /, reason: Reason = "") -> bool:
+        """Dead-letter the record."""
+
+
+class Owner(Protocol):
+    """The worker of a held call."""
+
+    consumer: Acknowledger
+
+    def take_back_if_overtaking(self, record: Record, /) -> bool:
+        """Take a record back if it must follow the retry of an older one, and say so."""
+
+
+class HeldAcks:
+    """The finished calls of one consumer that are not answered yet, oldest first. Thread-safe.
+
+    It keeps no reference to the consumer, which must remain collectable.
+    """
+
+    def __init__(self) -> None:
+        self.calls: deque[tuple[Record, list[Sent], int]] = deque()
+        """Each with the value of `failures` from before the call."""
+        self.failures = 0
+        """The number of calls that have failed while they were held."""
+        self.is_used: list[bool] = []
+        """Empty until a call is held. It is a list, so that the workers' loops can keep it."""
+        self._watched: set[Batch] = set()
+        """The batches that will call `_release`."""
+        self._releasing = threading.RLock()
+
+    def hold(self, owner: Owner, record: Record, sent: list[Sent], failures: int) -> None:
+        """Answer a record once its deliveries, and the calls before it, have ended."""
+        if not self.is_used:
+            self.is_used.append(True)
+        self.calls.append((record, sent, failures))
+        is_pending = False
+        for one in sent:
+            batch = one.batch
+            if batch not in self._watched:
+                self._watched.add(batch)
+                batch.add_callback(partial(self._release, owner, batch))
+            # A batch is marked as done before its callbacks run. So if it is not done now, its
+            # callback will find this call.
+            is_pending = is_pending or not batch.done
+        if not is_pending:
+            self._release(owner)
+
+    def _release(self, owner: Owner, completed: "Batch | None" = None) -> None:
+        self._watched.discard(completed)
+        calls = self.calls
+        ack = owner.consumer.ack
+        with self._releasing:
+            while calls:
+                record, sent, failures = calls[0]
+                may_have_failed = False
+                for one in sent:
+                    batch = one.batch
+                    if not batch.done:
+                        return
+                    if batch.error is not None or batch.parts:
+                        may_have_failed = True
+                try:
+                    if may_have_failed and (errors := errors_of(sent)):
+                        mark_seen(sent)
+                        owner.consumer.nack(record, reason=own_copy(errors[0]))
+                        self.failures += 1  # only now is no later record of its key started
+                    elif failures == self.failures or not owner.take_back_if_overtaking(record):
+                        ack(record)
+                finally:
+                    # Only now, because a worker that finds the queue empty acks at once.
+                    calls.popleft()
+
+    def oldest_pending(self) -> "Batch | None":
+        """Return the batch that the oldest call waits for."""
+        try:
+            _, sent, _ = self.calls[0]
+        except IndexError:
+            return None
+        return next((one.batch for one in sent if not one.batch.done), None)
+
+    def health(self, now_ms: int) -> Health | None:
+        """Report a wait that has lasted for `SLOW_MS`, with its monotonic start."""
+        batch = self.oldest_pending()
+        if batch is None or now_ms < batch.opened_ms + SLOW_MS:
+            return None
+        return Health(
+            "waiting",
+            batch.opened_ms,
+            f"the acks of {len(self.calls)} records are stuck, because what a handler has sent "
+            f"to {batch.topic}-{batch.partition} is not stored yet",
+            "see the producer's health(); the records fail after its delivery_timeout_ms",
+        )

@@ -1,0 +1,289 @@
+"""`run` acks a record only when its call has finished, and what the call has sent is stored."""
+
+import asyncio
+import random
+import signal
+import threading
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+from ringlog.client import (
+    Admin,
+    AsyncBatchProducer,
+    AsyncConsumer,
+    BatchProducer,
+    Consumer,
+    DeliveryFailed,
+    RinglogError,
+)
+from ringlog.client.group.acks import held_acks
+from ringlog.idempotency import MemoryStore, idempotent
+from ringlog.tools.launch.broker_process import BrokerProcess
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic
+from tests.fixtures.waiting import until
+
+TOO_LARGE = bytes(5000)
+YEAR_2200_MS = 7_258_118_400_000
+
+
+@pytest.fixture
+def admin(broker):
+    with Admin(broker.address) as client:
+        client.create_topic("out", config={"max.message.bytes": 2048})
+        yield client
+
+
+@pytest.fixture
+def producer(broker, admin):
+    make_topic(broker.address, "in", 20)
+    with BatchProducer(broker.address) as made:
+        yield made
+
+
+def settings_of(broker, **settings):
+    return {"bootstrap_servers": broker.address, "group_id": "g", "retry_backoff_ms": 1} | settings
+
+
+def outputs(broker):
+    with Consumer(bootstrap_servers=broker.address) as reader:
+        return [int(record.value) for record in reader.replay("out")]
+
+
+def output_of(record):
+    """Offset 5 is refused once, and offset 9 always."""
+    is_refused = record.offset == 9 or (record.offset == 5 and record.attempt == 1)
+    return TOO_LARGE if is_refused else str(record.offset)
+
+
+def assert_outcome(broker, admin):
+    assert set(outputs(broker)) == set(range(20)) - {9}
+    assert [one.offset for one in admin.list_dead_letters("in", "g")] == [9]
+
+
+@pytest.mark.parametrize("form", ["send", "send_many", "flush", "idempotent", "batches"])
+def test_a_failed_send_fails_its_record_and_raises_nowhere_else(broker, admin, producer, form):
+    def forward(record):
+        if form == "send_many":
+            producer.send_many("out", [str(19), output_of(record)])
+        else:
+            producer.send("out", output_of(record))
+        if form == "flush":
+            producer.flush()
+
+    with Consumer("in", **settings_of(broker)) as consumer:
+        if form == "batches":
+            consumer.run_batches(lambda batch: list(map(forward, batch)), until_end=True)
+        elif form == "idempotent":
+            consumer.run(idempotent(MemoryStore(), name="forward")(forward), until_end=True)
+        else:
+            consumer.run(forward, until_end=True)
+    assert_outcome(broker, admin)
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+def test_the_same_holds_in_asyncio(broker, admin, producer, is_blocking):
+    async def main():
+        async with (
+            AsyncBatchProducer(broker.address) as own,
+            AsyncConsumer("in", **settings_of(broker)) as consumer,
+        ):
+
+            async def forward(record):
+                if is_blocking:
+                    producer.send("out", output_of(record))
+                else:
+                    await asyncio.gather(own.send("out", output_of(record)))  # in another task
+
+            await consumer.run(forward, concurrency=3, until_end=True)
+
+    asyncio.run(main())
+    assert_outcome(broker, admin)
+
+
+def test_a_failure_that_the_handler_has_seen_is_its_own_decision(broker, admin, producer):
+    with Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(lambda _: producer.send("out", TOO_LARGE).exception(), until_end=True)
+    assert admin.count_dead_letters("in", "g") == 0
+
+
+def test_after_the_handlers_own_ack_a_failed_send_raises_in_the_producer(broker, producer):
+    def forward(record):
+        if record.offset == 19:
+            producer.send("out", TOO_LARGE)
+            consumer.ack(record)
+
+    with Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(forward, until_end=True)
+    with pytest.raises(DeliveryFailed):
+        producer.flush()
+
+
+@pytest.fixture
+def frozen(tmp_path):
+    """A producer whose broker answers nothing until `thaw` is called."""
+    target = BrokerProcess(tmp_path, name="target")
+    thaw = partial(target.signal, signal.SIGCONT)
+    target.start()
+    try:
+        make_topic(target.address, "out")
+        with BatchProducer(target.address) as made:
+            made.send_and_wait("out", "-1", timeout=30)
+            target.signal(signal.SIGSTOP)
+            try:
+                yield made, thaw
+            finally:
+                thaw()
+    finally:
+        target.stop()
+
+
+def test_the_worker_goes_on_and_close_waits(broker, admin, producer, frozen, monkeypatch):
+    monkeypatch.setattr(held_acks, "SLOW_MS", 50)
+    slow, thaw = frozen
+    calls = []
+
+    def forward(record):
+        if record.offset == 3:
+            slow.send("out", "3")
+        calls.append(record.offset)
+
+    with ThreadPoolExecutor() as pool, Consumer("in", **settings_of(broker)) as consumer:
+        pool.submit(consumer.run, forward)
+        until(lambda: len(calls) == 20 and admin.describe_group("g").lag == 17)
+        until(lambda: "the acks of 17 records are stuck" in consumer.health().why)
+        threading.Timer(0.2, thaw).start()
+    assert admin.describe_group("g").lag == 0
+
+
+def test_the_worker_waits_when_too_many_acks_are_held(broker, producer, frozen, monkeypatch):
+    monkeypatch.setattr("ringlog.client.consumer.handlers.call_ends.MAX_HELD", 4)
+    slow, thaw = frozen
+    sent, pending = [], []
+
+    def forward(record):
+        pending.append(sum(not one.done() for one in sent))
+        sent.append(slow.send("out", "0"))
+        if record.offset == 4:
+            threading.Timer(0.2, thaw).start()
+
+    with Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(forward, until_end=True)
+    assert max(pending) == 4
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_returned_future_is_waited_for(broker, admin, producer, is_async):
+    def work(record):
+        if record.offset == 9:
+            raise ValueError
+
+    async def main():
+        async def submit(record):
+            return pool.submit(work, record)
+
+        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
+            await consumer.run(submit, until_end=True)
+
+    with ThreadPoolExecutor() as pool:
+        if is_async:
+            asyncio.run(main())
+        else:
+            with Consumer("in", **settings_of(broker)) as consumer:
+                consumer.run(lambda record: pool.submit(work, record), until_end=True)
+    assert [one.offset for one in admin.list_dead_letters("in", "g")] == [9]
+
+
+def test_an_idempotent_handler_that_returns_false_is_retried(broker, producer):
+    attempts = Counter()
+
+    @idempotent(MemoryStore(), name="book")
+    def book(record):
+        attempts[record.offset] += 1
+        return record.offset != 5 or record.attempt > 1
+
+    with Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(book, until_end=True)
+    assert attempts[5] == 2
+
+
+def test_commit_during_an_exception_acks_nothing(broker, admin, producer):
+    with Consumer("in", **settings_of(broker)) as consumer, suppress(KeyError):
+        try:
+            until(lambda: consumer.poll(0.1))
+            raise KeyError
+        finally:
+            consumer.commit()
+    assert admin.describe_group("g").lag == 20
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_refusals_outages_and_stops_lose_no_output_and_keep_each_keys_order(tmp_path, broker, seed):
+    rng = random.Random(seed)
+    count, keys = 600, 7
+    refused = set(rng.sample(range(count), 8))
+    outage_at, *stops = rng.sample(range(count), 4)
+    make_topic(broker.address, "in")
+    with BatchProducer(broker.address) as producer:
+        producer.send_many("in", [b""] * count, [str(n % keys) for n in range(count)])
+    target = InProcessBroker(tmp_path / "target").__enter__()
+    with Admin(target.address) as admin:
+        admin.create_topic("out", config={"max.message.bytes": 2048})
+    must_stop, must_restart = threading.Event(), threading.Event()
+
+    def forward(record):
+        nonlocal outage_at
+        offset = record.offset
+        if offset in stops:
+            stops.remove(offset)
+            must_stop.set()
+        if offset == outage_at:
+            outage_at = None
+            must_restart.set()
+        # Only the broker can refuse this, so the handler has long returned by then.
+        producer.send("out", str(offset), timestamp_ms=YEAR_2200_MS if offset in refused else None)
+        refused.discard(offset)
+
+    def run_once(pool):
+        nonlocal target
+        options = settings_of(broker, retry_order="key", max_attempts=100)
+        with Consumer("in", **options) as consumer:
+            run = pool.submit(consumer.run, forward, concurrency=1 + seed, until_end=True)
+            until(lambda: run.done() or must_stop.is_set() or must_restart.is_set())
+            if must_restart.is_set():
+                must_restart.clear()
+                address = target.address
+                target.__exit__()
+                with suppress(RinglogError):
+                    consumer.close(0.3)  # it gives up on the held acks
+                target = InProcessBroker(tmp_path / "target", listen=address).__enter__()
+            must_stop.clear()
+        with suppress(RinglogError):
+            run.result()
+
+    try:
+        with (
+            BatchProducer(target.address, linger_ms=5, delivery_timeout_ms=30_005) as producer,
+            ThreadPoolExecutor() as pool,
+            Admin(broker.address) as admin,
+        ):
+            run_once(pool)
+            while (group := admin.describe_group("g")).lag:
+                assert set(range(group.partitions[0].committed)) <= set(outputs(target))
+                run_once(pool)
+        stored = outputs(target)
+    finally:
+        target.__exit__()
+    assert_complete_and_in_order(stored, count, keys)
+
+
+def assert_complete_and_in_order(stored, count, keys):
+    assert set(stored) == set(range(count))
+    last_copies = list(reversed(dict.fromkeys(reversed(stored))))
+    for key in range(keys):
+        own = [one for one in last_copies if one % keys == key]
+        assert own == sorted(own)
