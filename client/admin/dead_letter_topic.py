@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from ringlog.client.consumer import dead_letters
 from ringlog.client.errors import CorruptRecord, OffsetNotAvailable, RinglogError, error_from
+from ringlog.client.group import dead_letters
 from ringlog.client.group.offset_ranges import count_within
 from ringlog.client.group_info import REDRIVE_SUFFIX as REDRIVE_SUFFIX
 from ringlog.client.group_info import DeadLetter

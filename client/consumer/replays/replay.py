@@ -23,7 +23,6 @@ from itertools import chain
 from typing import Any, cast
 
 from ringlog.client.consumer.core import ConsumerCore
-from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS, as_timestamp
 from ringlog.client.consumer.record_decoder import Run
 from ringlog.client.consumer.replays.time_range import RecordFilter
 from ringlog.client.consumer.replays.transaction_wait import TransactionWait
@@ -49,7 +48,7 @@ from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import existing_topic
 from ringlog.client.runtime.config import check_number
-from ringlog.client.runtime.units import unix_time_s
+from ringlog.client.runtime.units import MAX_TIMESTAMP_MS, as_timestamp, unix_time_s
 from ringlog.storage.types import TopicPartition
 
 Bound = Mapping[int, int] | int | datetime | date | None
