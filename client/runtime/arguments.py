@@ -4,7 +4,8 @@ Invalid values raise `InvalidArgument` before anything is sent or changed. The e
 address passed as a topic name, which raises `UnknownTopic`.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from ringlog.client.errors import InvalidArgument, UnknownTopic
@@ -20,6 +21,8 @@ TOPIC_RULE = "a topic name has 1 to 249 characters of A-Z a-z 0-9 . _ -"
 _PAIR_LENGTH = 2
 MIN_TIMESTAMP_MS = 10**11
 """A Unix time in 1973, in milliseconds. Plausible times in seconds and offsets are smaller."""
+SECONDS = range(10**8, MIN_TIMESTAMP_MS)
+"""As seconds, these are the times from 1973 on. As milliseconds, they would all be before 1974."""
 
 
 def check_timeout(timeout: object) -> float:
@@ -44,6 +47,16 @@ def check_timeout(timeout: object) -> float:
 def optional_timeout(timeout: object) -> float | None:
     """Validate a timeout like `check_timeout`, but allow None."""
     return None if timeout is None else check_timeout(timeout)
+
+
+def known_times(times_ms: Sequence[int | None]) -> Sequence[int | datetime | None]:
+    """Return times that are certainly in milliseconds in a form that `send` does not refuse."""
+    if min(filter(None, times_ms), default=SECONDS.stop) >= SECONDS.stop:
+        return times_ms
+    epoch = datetime(1970, 1, 1, tzinfo=UTC)
+    return [
+        epoch + timedelta(milliseconds=one) if one and one in SECONDS else one for one in times_ms
+    ]
 
 
 def is_too_early(time_ms: int) -> bool:

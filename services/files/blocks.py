@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
 from ringlog.client.producer.bulk import Records
-from ringlog.client.producer.timestamps import known_times
+from ringlog.client.runtime.arguments import known_times
 from ringlog.services.files.json_records import Content
 
 PIECE_ROWS = 32

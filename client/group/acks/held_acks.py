@@ -11,16 +11,13 @@ group delivers them again after the retry.
 import threading
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 from ringlog.client.errors import own_copy
 from ringlog.client.group.failure_reasons import Reason
 from ringlog.client.health import Health
 from ringlog.client.record import Record
-from ringlog.client.runtime.handler_sends import Sent, errors_of, mark_seen
-
-if TYPE_CHECKING:
-    from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.runtime.handler_sends import Batch, Sent, errors_of, mark_seen
 
 MAX_HELD = 10_000
 """With so many held calls, the workers wait. That bounds the calls that a crash repeats."""
@@ -88,7 +85,7 @@ class HeldAcks:
         if not is_pending:
             self._release(owner)
 
-    def _release(self, owner: Owner, completed: "Batch | None" = None) -> None:
+    def _release(self, owner: Owner, completed: Batch | None = None) -> None:
         self._watched.discard(completed)
         calls = self.calls
         ack = owner.consumer.ack
@@ -113,7 +110,7 @@ class HeldAcks:
                     # Only now, because a worker that finds the queue empty acks at once.
                     calls.popleft()
 
-    def oldest_pending(self) -> "Batch | None":
+    def oldest_pending(self) -> Batch | None:
         """Return the batch that the oldest call waits for."""
         try:
             _, sent, _ = self.calls[0]
