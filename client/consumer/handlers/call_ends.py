@@ -34,7 +34,7 @@ class CallEnds:
 
     def wait(self, record: Record, done: object) -> object:
         """Wait for what must end before the record is answered. Return the handler's result."""
-        if isinstance(done, concurrent.futures.Future):
+        if done is not None and isinstance(done, concurrent.futures.Future):
             done = done.result()
         if self._must_confirm(record):
             handler_sends.confirm()

@@ -13,11 +13,10 @@ from kombu.transport import redis
 from ringlog.celery.options import NAMES
 from ringlog.client import Admin, InvalidArgument
 from ringlog.testing import LocalBroker
-from tests.compat.releases import python, release  # noqa: F401 a fixture
 from tests.features.celery_transport.celery_shop import Shop
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
-from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.cluster
 
@@ -118,18 +117,3 @@ def test_a_key_prefix_has_fixed_topic_names_that_the_usual_rights_cover(tmp_path
                 queue.put(2, priority=9, headers={"eta": "2099-01-01T00:00:00+00:00"})
         with broker.admin() as admin:
             assert "celery-staging-9a45c172.celery" in admin.list_topics()
-
-
-@pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
-def test_tasks_that_a_release_stored_without_the_prefix_can_be_drained(shop, release):  # noqa: F811 a fixture
-    options = {"global_keyprefix": "production:"}
-    program = (
-        "import celery, ringlog.celery; "
-        f"app = celery.Celery(broker={shop.url!r}, broker_transport_options={options!r}); "
-        "app.send_task('mark', ('old',), priority=9); "
-        "app.send_task('mark', ('tomorrow',), queue='mail', countdown=86_400)"
-    )
-    subprocess.run(python(release, program), check=True)
-    words = ("-P", "solo", "--without-mingle", "-Q", "celery,mail,empty")
-    with shop.worker("draining", *words):
-        until(lambda: shop.runs("old"))

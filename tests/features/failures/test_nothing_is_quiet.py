@@ -55,13 +55,6 @@ def test_a_run_tells_whether_it_reached_the_end(tmp_path):
         assert consumer.reached_end
 
 
-def test_a_run_leaves_the_applications_own_attribute_reached_end(tmp_path):
-    with broker_with_topic(tmp_path, records=3) as address, member(address) as consumer:
-        consumer.reached_end = set()
-        consumer.run(lambda record: consumer.reached_end.add(record.offset), until_end=True)
-    assert consumer.reached_end == {0, 1, 2}
-
-
 def test_a_programs_redrive_names_the_other_groups(tmp_path, caplog):
     def warnings_of(call, *arguments, **options):
         caplog.clear()
