@@ -273,7 +273,6 @@ async def test_oversized_batch_is_split_to_fit_topic_limit(
     async with AsyncBatchProducer(broker.address) as producer:
         deliveries = [await producer.send("small", b"%0500d" % number) for number in range(60)]
         large = await producer.send("small", b"x" * 5_000)
-        await producer.flush(30)
         assert [(await one).offset for one in deliveries] == list(range(60))
         with pytest.raises(BatchTooLarge, match=r"max\.message\.bytes"):
             await large

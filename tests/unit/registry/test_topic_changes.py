@@ -19,6 +19,9 @@ class InMemory(TopicChanges):
         self.state = RegistryState()
         self.is_deleted_behind = False
 
+    def require_feature_level(self, action) -> None:
+        raise AssertionError(f"no change here needs a new format: {action}")
+
     def view(self) -> RegistryState:
         return self.state
 
