@@ -35,11 +35,15 @@ class RejectRecord(Exception):
     """
 
 
+class Undecodable(RejectRecord):
+    """ringlog's own rejection of a value that the handler cannot take. It can fail a job."""
+
+
 class BadRecords(Exception):
     """Raise this in a handler of `run_batches` or `ringlog worker --batch` to name bad records.
 
     That saves splitting the batch. Each named record fails as if a handler of `run` had raised its
-    reason, with `pause_on_outage=True`. A text means bad data. The others count as not processed,
+    reason. A text means bad data. The others count as not processed,
     and are passed to the handler again.
     """
 

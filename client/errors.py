@@ -481,6 +481,28 @@ class ClientClosed(ClientError):
     """The client has been closed. Create a new one."""
 
 
+class EndNotReached(ClientError):
+    """A run with `until_end` was stopped, or an outage outlasted `max_pause_ms`. Run it again."""
+
+
+class TooManyDeadLetters(ClientError):
+    """Most records of a run with `until_end` failed. See `dead_letters`, `acked` and `rejected`."""
+
+    def __init__(
+        self,
+        cause: str,
+        *,
+        hint: str = "",
+        dead_letters: int = 0,
+        acked: int = 0,
+        rejected: int = 0,
+    ) -> None:
+        super().__init__(cause, hint=hint)
+        self.dead_letters = dead_letters
+        self.acked = acked
+        self.rejected = rejected
+
+
 class ClientForked(ClientError):
     """The client belongs to the parent of this forked process. Create a new one."""
 

@@ -29,7 +29,6 @@ async def main() -> None:
             group_id="pricing",
             value_deserializer="json",
             deserialization_errors="dead-letter",
-            pause_on_outage=True,
         ) as consumer:
             await consumer.run(quote, concurrency=20, until_end=True)
             cents = {record.key: record.value async for record in consumer.replay("quotes")}

@@ -6,7 +6,7 @@ The conversion must always succeed, even if the string is not valid Unicode or t
 
 import traceback
 
-from ringlog.client.decisions import RejectRecord, RetryLater
+from ringlog.client.decisions import RejectRecord, RetryLater, Undecodable
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.values import invalid_fields
 
@@ -36,7 +36,7 @@ def reason_of(error: BaseException) -> str:
     except BaseException:  # noqa: BLE001 a user-defined __str__ can raise anything
         text = ""
     kind = type(error)
-    if kind in {RejectRecord, RetryLater}:
+    if kind in {RejectRecord, RetryLater, Undecodable}:
         return sendable(text or kind.__name__)
     module = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
     return sendable(module + kind.__qualname__ + (text and f": {text}"))

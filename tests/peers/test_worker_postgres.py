@@ -122,7 +122,7 @@ def test_the_guides_worker_replaces_its_dead_connection(tmp_path, broker, postgr
     program = re.search(r"# rides\.py\n(.*?)```", guide, re.DOTALL)[1]
     (tmp_path / "shop.py").write_text(f"{program}\nos.environ['DATABASE_URL'] = {url!r}\n")
     shop.send(0)
-    options = ("--lifespan", "shop:lifespan", "--reopen-lifespan", "--pause-on-outage")
+    options = ("--lifespan", "shop:lifespan")
     with shop.worker("store", *options) as process, BatchProducer(shop.address) as producer:
         until(lambda: query("SELECT id FROM rides"))
         postgres.stop()

@@ -12,11 +12,13 @@ from ringlog.client.errors import (
     ClientError,
     CorruptRecord,
     DeliveryUnknown,
+    EndNotReached,
     ErrorCode,
     InvalidArgument,
     NoBrokerReachable,
     OutcomeUnknown,
     RinglogError,
+    TooManyDeadLetters,
 )
 from ringlog.storage.errors import (
     CorruptBatch,
@@ -50,6 +52,8 @@ class Exit(enum.IntEnum):
 _BY_TYPE: tuple[tuple[type[BaseException], Exit], ...] = (
     (InvalidArgument, Exit.USAGE),
     (NoBrokerReachable, Exit.UNREACHABLE),
+    (EndNotReached, Exit.UNREACHABLE),
+    (TooManyDeadLetters, Exit.REFUSED),
     (DeliveryUnknown, Exit.UNKNOWN),
     (OutcomeUnknown, Exit.UNKNOWN),
     (CorruptRecord, Exit.DAMAGED),

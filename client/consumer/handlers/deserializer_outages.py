@@ -32,7 +32,7 @@ class DeserializerOutages:
     def is_outage(self, error: BaseException | None) -> bool:
         """Return True if a deserializer's exception is for the policy to judge."""
         core = self._group.core
-        is_judged = core.has_batch_handler or core.failures.policy.pause_on is not None
+        is_judged = core.has_batch_handler or core.failures.policy.is_enabled
         return is_judged and cause_of(error, core.failures.policy.pause_on) in OUTAGES
 
     def absorbs(self, error: DeserializationFailed) -> bool:

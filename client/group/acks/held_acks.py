@@ -62,6 +62,8 @@ class HeldAcks:
         """Each with the value of `failures` from before the call."""
         self.failures = 0
         """The number of calls that have failed while they were held."""
+        self.failing: Record | None = None
+        """The record that is being nacked, so that the failure policy can tell who does it."""
         self.is_used: list[bool] = []
         """Empty until a call is held. It is a list, so that the workers' loops can keep it."""
         self._watched: set[Batch] = set()
@@ -102,11 +104,13 @@ class HeldAcks:
                 try:
                     if may_have_failed and (errors := errors_of(sent)):
                         mark_seen(sent)
+                        self.failing = record
                         owner.consumer.nack(record, reason=own_copy(errors[0]))
                         self.failures += 1  # only now is no later record of its key started
                     elif failures == self.failures or not owner.take_back_if_overtaking(record):
                         ack(record)
                 finally:
+                    self.failing = None
                     # Only now, because a worker that finds the queue empty acks at once.
                     calls.popleft()
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client import BatchProducer, Consumer
+from ringlog.client import BatchProducer, Consumer, TooManyDeadLetters
 from ringlog.services.console import dead_letters
 from tests.fixtures.console import MARKUP, fail_records
 
@@ -132,7 +132,8 @@ def test_failures_are_grouped_by_type_and_show_their_traceback(broker, browser, 
         for value in [*map(str, range(66)), "{}", "[]"]:
             producer.send("orders", value, partition=0)
     options = {"max_attempts": 1, "value_type": int, "deserialization_errors": "dead-letter"}
-    with Consumer("orders", group_id="billing", bootstrap_servers=broker.address, **options) as one:
+    options |= {"group_id": "billing", "bootstrap_servers": broker.address}
+    with Consumer("orders", **options) as one, pytest.raises(TooManyDeadLetters):
         one.run(charge, until_end=True)
     page = browser.open("/dead-letters/orders/billing")
     counts = [page.follow("Redrive these", index).text for index in range(2)]

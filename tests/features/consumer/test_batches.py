@@ -207,7 +207,8 @@ def test_an_outage_of_no_known_kind_pauses_after_one_search(broker, caplog):
 
 def test_a_pause_ends_if_every_record_is_bad(broker):
     fill(broker, 4)
-    work_off(broker, refusing(set(range(4)), ConnectionError), max_pause_ms=200)
+    settings = {"pause_on_outage": False, "max_pause_ms": 200}
+    work_off(broker, refusing(set(range(4)), ConnectionError), **settings)
     assert len(dead_letters(broker)) == 4
 
 

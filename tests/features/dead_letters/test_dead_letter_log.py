@@ -13,6 +13,7 @@ from contextlib import closing, contextmanager, suppress
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BadRecords, RejectRecord, RetryLater
+from ringlog.client.errors import TooManyDeadLetters
 from ringlog.client.group.failures.dead_letter_log import WINDOW_MS, DeadLetterLog
 from ringlog.client.record import Record
 from tests.features.worker.test_worker import Shop
@@ -134,7 +135,8 @@ def test_a_record_without_a_dead_letter_topic_is_said_to_be_dropped(clients, bro
     "settings", [{}, {"value_type": dict, "deserialization_errors": "dead-letter"}]
 )
 def test_a_flood_is_summarized(clients, broker, caplog, settings):
-    run(clients, broker, raising(KeyError()), records=200, max_attempts=1, **settings)
+    with pytest.raises(TooManyDeadLetters):
+        run(clients, broker, raising(KeyError()), records=200, max_attempts=1, **settings)
     *errors, summary = dead_letter_entries(caplog)
     assert [one.levelname for one in errors] == ["ERROR"] * 5
     assert "not logged one by one: 195 (" in summary.getMessage()

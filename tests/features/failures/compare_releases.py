@@ -5,7 +5,7 @@
 
 For an earlier release, copy `tests/features/failures` into its checkout, and use `run` there.
 `compare` prints each scenario in which the first file is clearly worse than one of the others.
-`outcomes.csv` is the output of `run` for this release, and `test_frozen.py` checks it.
+`outcomes.csv` is the output of `run` for this release, and `test_outcomes.py` checks it.
 
 A `SEED` changes the jitter of the broker's backoffs. That alone can move a few dead letters, so run
 both releases with several seeds before you take a small difference for a regression.
@@ -141,8 +141,6 @@ class Trial(World):
     async def outcome(self, settings):
         known = inspect.signature(AsyncConsumer).parameters
         settings = {name: value for name, value in settings.items() if name in known}
-        if not self._is_batch:
-            settings |= {"pause_on": [], "pause_after_failures": 3}  # as the worker has
         settings |= {"bootstrap_servers": "127.0.0.1:1", "value_deserializer": "json"}
         async with AsyncConsumer(TOPIC, group_id=GROUP, fetch_max_wait_ms=5_000, **settings) as one:
             work = one.run_batches(self._handle, BATCH) if self._is_batch else one.run(self._handle)

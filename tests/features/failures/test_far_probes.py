@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, RejectRecord
-from tests.features.failures.test_long_outages import SCALED, WAITS, outcome
+from tests.features.failures.test_long_outages import SCALED, outcome
 from tests.features.failures.test_pause_after_failures import running
 from tests.features.failures.test_scenarios import always, down, either, http
 from tests.features.failures.variants import BATCHES_IN_GATE, RUN_IN_GATE, long
@@ -35,7 +35,7 @@ class UntilGoodPass(World):
 
 
 def behind_a_run(error=DEAD_HOST, length=RUN, good=GOOD, **fields):
-    fields = {"keys": 10, "settings": WAITS, "patience_s": 25} | fields
+    fields = {"keys": 10, "patience_s": 25} | fields
     return Scenario(length + good, error, first_key_count=length, **fields)
 
 
@@ -81,7 +81,7 @@ def test_a_backlog_keeps_its_order_through_renewed_pauses(form):
 
 
 def test_a_far_probe_that_outlasts_the_pause_blames_no_record():
-    settings = WAITS | {"max_pause_ms": 14_000}
+    settings = {"default_pause_ms": 14_000}
     scenario = behind_a_run(good=2, success_s=3, settings=settings, patience_s=50)
     pauses = set()
 
@@ -130,7 +130,7 @@ def test_a_broken_member_gives_its_far_leases_to_one_that_joins():
 
     async def story():
         World(loop, behind_a_run())._send(range(RUN + GOOD))
-        async with AsyncConsumer(TOPIC, **settings, **WAITS) as broken:
+        async with AsyncConsumer(TOPIC, **settings) as broken:
             failing = asyncio.create_task(broken.run(fail))
             await asyncio.sleep(19)
             async with AsyncConsumer(TOPIC, **settings) as healthy:
@@ -167,7 +167,7 @@ def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, err
 
     delivered = []
     hosts = [b"%d" % one for one in range(GOOD)]
-    settings = settings | WAITS | {"bootstrap_servers": broker.address, "group_id": GROUP}
+    settings = settings | {"bootstrap_servers": broker.address, "group_id": GROUP}
     settings |= {"max_attempts": 2, "retry_backoff_ms": 60}
     with Admin(broker.address) as admin:
         admin.create_topic("t")
@@ -180,10 +180,9 @@ def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, err
                 until(lambda text=advice: text in admin.describe_group(GROUP).hint)
                 assert advice in caplog.text
         assert delivered == []
-        with Consumer("t", **settings, **remedy) as consumer:
-            consumer.run(handler(error), until_end=True)
+        with running(Consumer("t", **settings, **remedy), handler(error)):
+            until(lambda: len(delivered) == GOOD and admin.count_dead_letters("t", GROUP) == length)
         assert sorted(delivered) == sorted(hosts)
-        until(lambda: admin.count_dead_letters("t", GROUP) == length)
 
 
 @pytest.mark.parametrize("form", [long("worker"), "worker batches"])
@@ -193,6 +192,6 @@ def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, err
     ids=["limit", "reject"],
 )
 def test_the_workers_remedy_for_a_run_that_shares_its_key_with_good_records(form, remedy, error):
-    scenario = Scenario(105, always(range(100), error), 1, settings=WAITS | remedy, patience_s=20)
+    scenario = Scenario(105, always(range(100), error), 1, settings=remedy, patience_s=20)
     world = outcome(scenario, form)
     assert (world.dead, world.stored) == (list(range(100)), list(range(100, 105)))

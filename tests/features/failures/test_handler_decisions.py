@@ -81,7 +81,7 @@ def test_handler_rejects_and_postpones_without_a_pause(broker, run):
     assert calls[2] - calls[1] >= 0.25
 
 
-@pytest.mark.parametrize(("error", "count"), [(Declined, 2), (ValueError, 10)])
+@pytest.mark.parametrize(("error", "count"), [(Declined, 2), (ValueError, 9)])
 def test_bad_jobs_get_exactly_their_attempts(broker, error, count):
     calls = []
 
@@ -102,7 +102,7 @@ def test_outage_uses_no_attempts(broker, caplog, error, count):
         if len(calls) <= 2 * count + 1:
             raise error
 
-    settings = {"max_attempts": 1 if error is GatewayDown else 3}
+    settings = {"max_attempts": 1 if error is GatewayDown else 3, "max_pause_ms": 60_000}
     work_off(broker, [b"good"] * count, handle, PAUSING | settings)
     assert dead_letters(broker) == []
     assert "has paused" in caplog.text
@@ -171,12 +171,12 @@ def test_outage_long_after_an_expired_pause_uses_no_attempts(broker):
             raise ConnectionError
 
     make_topic(broker.address, "t")
-    with consumer_of(broker.address, "t", **PAUSING, max_pause_ms=1_500) as consumer:
+    with running(consumer_of(broker.address, "t", **PAUSING, max_pause_ms=1_500), handle):
         send(broker, b"gone")
-        consumer.run(handle, until_end=True)
+        until(lambda: dead_letters(broker))
         time.sleep(1.5)
         send(broker, b"good")
-        consumer.run(handle, until_end=True)
+        until(lambda: calls.count(b"good") == 3)
     assert (calls.count(b"good"), len(dead_letters(broker))) == (3, 1)
 
 

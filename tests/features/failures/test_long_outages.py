@@ -5,37 +5,41 @@ import sqlite3
 import time
 import urllib.error
 from contextlib import closing
+from dataclasses import replace
 
 import httpx
 import pytest
 import redis
 
 from ringlog.client import InvalidArgument
+from ringlog.client.group import config
 from ringlog.client.group.failures.causes import Cause, cause_of, diagnose
-from tests.features.failures.test_scenarios import Declined, always, down, http, refused
+from tests.features.failures.test_scenarios import always, down, http, refused
 from tests.features.failures.variants import BOTH_FORMS, RUN_IN_GATE, long
 from tests.features.failures.world import Scenario, World, virtual_loop, worker_settings
 
-WAITS = {"pause_on_outage": True}
-SCALED = WAITS | {"max_pause_ms": 10_000}
+SCALED = {"default_pause_ms": 10_000}
 """As if the default were 10 s, because each simulated minute costs CPU time."""
 
 
 def outcome(scenario, form, mode="ordered", kind=World):
-    with virtual_loop(1) as loop:
+    settings = dict(scenario.settings)
+    default_ms = settings.pop("default_pause_ms", config.MAX_PAUSE_MS)
+    scenario = replace(scenario, settings=settings)
+    with virtual_loop(1) as loop, pytest.MonkeyPatch.context() as patch:
+        patch.setattr(config, "MAX_PAUSE_MS", default_ms)
         loop.delays_ms = (5,)
         return kind(loop, scenario).run(form, mode)
 
 
 @pytest.mark.parametrize(
-    ("limit", "down_s"), [(SCALED, 120), pytest.param(WAITS, 3_600, marks=pytest.mark.long)]
+    ("limit", "down_s"), [(SCALED, 120), pytest.param({}, 3_600, marks=pytest.mark.long)]
 )
 @pytest.mark.parametrize(
     ("form", "mode", "error", "settings", "most_dead"),
     [
         ("run", "ordered", ConnectionError, {}, 0),
-        ("async batches", "ordered", Declined, {}, 0),
-        ("async run", "ordered", http(404), {}, 50),
+        ("async batches", "ordered", http(503), {}, 0),
         ("async run", "shared", ConnectionError, {"max_attempts": 2}, 40),
         ("async run", "ordered", ConnectionError, {"max_attempts": 1}, 90),
     ],
@@ -49,19 +53,19 @@ def test_an_outage_of_twelve_pauses(form, mode, error, settings, most_dead, limi
     assert mode == "shared" or world.out_of_order == []
 
 
-def test_a_worker_with_the_flag_outlasts_five_minutes():
-    assert outcome(Scenario(15, down(320), settings=WAITS), "worker").dead == []
+def test_a_worker_outlasts_five_minutes():
+    assert outcome(Scenario(15, down(320)), "worker").dead == []
 
 
 @pytest.mark.parametrize(
     ("form", "settings"),
-    [("worker batches", {}), ("async run", WAITS | {"max_pause_ms": 300_000})],
+    [("batches", {"pause_on_outage": False}), ("async run", {"max_pause_ms": 300_000})],
 )
-def test_other_programs_pause_for_five_minutes_and_log_the_setting(form, settings, caplog):
+def test_a_limited_pause_expires_and_logs_the_setting(form, settings, caplog):
     world = outcome(Scenario(15, down(3_600), settings=settings), form)
     assert len(world.dead) == 15
     assert world.ended_s > 300
-    assert "--pause-on-outage" in caplog.text
+    assert "leave out max_pause_ms" in caplog.text
 
 
 @BOTH_FORMS
@@ -74,7 +78,7 @@ def test_a_run_with_only_dead_webhooks_ends(form, count, seconds):
 @BOTH_FORMS
 def test_a_long_run_of_dead_webhooks_is_passed_at_a_steady_rate(form):
     """With one key, no probe can reach the good records. Doubling pauses would take 1,023 s."""
-    settings = WAITS | {"max_pause_ms": 1_000}
+    settings = {"default_pause_ms": 1_000}
     scenario = Scenario(105, always(range(100), refused), 1, settings=settings, patience_s=90)
     assert outcome(scenario, form).stored == list(range(100, 105))
 
@@ -82,7 +86,7 @@ def test_a_long_run_of_dead_webhooks_is_passed_at_a_steady_rate(form):
 @BOTH_FORMS
 @pytest.mark.parametrize("status", [400, 409, 422])
 def test_a_few_invalid_records_at_the_end_get_their_quick_attempts(form, status):
-    scenario = Scenario(20, always(range(10, 20), http(status)), settings=WAITS, patience_s=8)
+    scenario = Scenario(20, always(range(10, 20), http(status)), patience_s=8)
     assert outcome(scenario, form).dead == list(range(10, 20))
 
 
@@ -111,17 +115,9 @@ def test_an_unbroken_run_of_http_errors_pauses(form, status, count):
 
 
 @BOTH_FORMS
-@pytest.mark.parametrize(("status", "count"), [(503, 1), (429, 2), (422, 5)])
-def test_a_test_with_a_tiny_backoff_ends_in_moments(form, status, count):
-    settings = {"retry_backoff_ms": 1, "pause_on": [], "pause_on_outage": False}
-    scenario = Scenario(count, down(60, http(status)), settings=settings, patience_s=2)
-    assert len(outcome(scenario, form).dead) == count
-
-
-@BOTH_FORMS
 @pytest.mark.parametrize(("status", "count"), [(503, 1), long(429, 2), (404, 3), long(422, 11)])
-def test_pause_on_outage_outranks_a_short_backoff(form, status, count, caplog):
-    scenario = Scenario(count, down(20, http(status)), settings=WAITS | {"retry_backoff_ms": 20})
+def test_a_short_backoff_pauses_too(form, status, count, caplog):
+    scenario = Scenario(count, down(20, http(status)), settings={"retry_backoff_ms": 20})
     assert outcome(scenario, form).dead == []
     pauses = [one for one in caplog.messages if "has paused" in one]
     assert pauses
@@ -131,7 +127,7 @@ def test_pause_on_outage_outranks_a_short_backoff(form, status, count, caplog):
 @RUN_IN_GATE
 def test_a_deploy_at_the_last_three_records_costs_none(form):
     deploy = down(120, http(404), since_s=1)
-    scenario = Scenario(20, deploy, sent_at_s=lambda at: 0 if at < 17 else 2, settings=WAITS)
+    scenario = Scenario(20, deploy, sent_at_s=lambda at: 0 if at < 17 else 2)
     assert outcome(scenario, form).dead == []
 
 
@@ -255,8 +251,8 @@ def test_a_paused_consumer_decodes_no_more_large_records_than_a_working_one():
 
 
 def test_the_workers_flag_needs_a_pause():
-    with pytest.raises(InvalidArgument, match="--pause-on-outage has no effect"):
-        worker_settings(WAITS | {"max_pause_ms": 0})
+    with pytest.raises(InvalidArgument, match="--pause-on has no effect"):
+        worker_settings({"pause_on": [OSError], "max_pause_ms": 0})
 
 
 @pytest.mark.parametrize(("down_s", "notes"), [(40, 0), (80, 1)])
@@ -272,7 +268,7 @@ def test_a_pause_of_a_minute_suspects_a_dead_connection(caplog, down_s, notes):
             reports.append(self.watched.health().why)
             return super()._store(records, is_batch)
 
-    outcome(Scenario(5, down(down_s, refused), 5, settings=WAITS), "async run", kind=Watched)
+    outcome(Scenario(5, down(down_s, refused), 5), "async run", kind=Watched)
     assert caplog.text.count("may hold a dead connection") == notes
-    assert any("--reopen-lifespan" in why for why in reports) == bool(notes)
+    assert any("--lifespan" in why for why in reports) == bool(notes)
     assert "dead connection" not in reports[-1]

@@ -51,7 +51,7 @@ def test_outage_costs_no_dead_letters(broker, clients, mode):
         until(lambda: len(failed) >= 5)
         for state, why in ((group.health, group.why), consumer.health()[::2][:2]):
             assert state == "waiting"
-            assert "2 consecutive failures, the last: ConnectionError: the database is down" in why
+            assert "an outage error: ConnectionError: the database is down" in why
         assert len(failed) < 20
         is_up.set()
         assert dead_letters_at_end(broker.address) == 0
@@ -76,7 +76,8 @@ def test_good_record_ends_a_pause_that_a_bad_one_caused(broker, mode):
     handled = threading.Event()
 
     def handle(record):
-        assert record.offset
+        if not record.offset:
+            raise ConnectionError
         handled.set()
 
     with running(member(broker.address, pause_after_failures=2, **settings), handle) as consumer:
@@ -86,40 +87,22 @@ def test_good_record_ends_a_pause_that_a_bad_one_caused(broker, mode):
         assert dead_letters_at_end(broker.address) == 1
 
 
-def test_retries_need_not_count_towards_a_pause(broker):
-    make_topic(broker.address, TOPIC, 1)
-    settings = {**SETTINGS, "pause_after_failures": 2, "pause_counts_retries": False}
-    with running(member(broker.address, **settings), lambda _: 1 / 0) as consumer:
-        assert dead_letters_at_end(broker.address) == 1
-        fill(broker.address, TOPIC, 1)
-        until(lambda: "paused" in consumer.health().why)
-
-
 @pytest.mark.parametrize(
-    ("error", "others", "max_attempts", "pauses"),
+    ("reason", "settings", "pauses"),
     [
-        (RuntimeError(), 0, 2, True),
-        (RuntimeError(), 1, 2, False),
-        (RuntimeError(), 0, 1, False),
-        (KeyError(), 0, 2, False),
+        (ConnectionError(), {}, True),
+        (RuntimeError(), {}, False),
+        ("", {}, False),
+        ("", {"pause_after_failures": 3}, True),
+        (KeyError(), {"pause_after_failures": 3}, False),
     ],
 )
-def test_last_retry_pauses_unless_the_record_is_at_fault(
-    broker, error, others, max_attempts, pauses
-):
-    make_topic(broker.address, TOPIC, 1 + others)
-    settings = {**SETTINGS, "pause_after_failures": 3, "pause_counts_retries": False}
-    with member(broker.address, max_attempts=max_attempts, **settings) as consumer:
-        first, *rest = read(consumer, 1 + others)
-        consumer.nack(first, reason=error)
-        for record in rest:
-            consumer.ack(record)
-        for record in read(consumer, 1) if max_attempts > 1 else ():
-            consumer.nack(record, reason=error)
+def test_which_nacks_start_a_pause(broker, reason, settings, pauses):
+    make_topic(broker.address, TOPIC, 3)
+    with member(broker.address, **settings) as consumer:
+        for record in read(consumer, 3):
+            consumer.nack(record, reason=reason)
         assert ("paused" in consumer.health().why) == pauses
-        if pauses:
-            consumer.ack(*read(consumer, 1))
-        assert dead_letters_at_end(broker.address) == (not pauses)
 
 
 def test_ack_between_failures_prevents_the_pause(broker):

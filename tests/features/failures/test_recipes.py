@@ -36,7 +36,7 @@ def test_a_database_outage_costs_no_record_and_no_order(form, only):
 
 
 @BOTH_FORMS
-def test_a_bug_does_not_pause_the_database_recipe(form):
+def test_another_error_does_not_pause_the_database_recipe(form):
     scenario = Scenario(10, always(range(5, 10), Declined), 7, settings=DATABASE, patience_s=10)
     assert outcome(scenario, form).dead == list(range(5, 10))
 

@@ -1,11 +1,16 @@
-"""Plain `run`, the kinds of error, and the cases at the edge of the table of scenarios."""
+"""The settings, the kinds of error, and the cases at the edge of the table of scenarios."""
 
 import asyncio
 import functools
+import random
 
+import asyncpg
+import django.db
 import httpx
+import psycopg
 import pytest
 import redis
+import sqlalchemy
 
 from ringlog.client import AsyncConsumer, Consumer, InvalidArgument
 from ringlog.client.errors import DeserializationFailed
@@ -23,12 +28,69 @@ def outcome(scenario, form="async run"):
         return World(loop, scenario).run(form, "ordered")
 
 
-@pytest.mark.parametrize(("error", "hints"), [(ConnectionError, 1), (ValueError, 0)])
-def test_plain_run_keeps_its_quick_attempts_and_names_the_setting_once(caplog, error, hints):
+@pytest.mark.parametrize("error", [ConnectionError, Declined])
+def test_without_pause_on_outage_every_error_gets_quick_attempts(error):
     world = outcome(Scenario(5, down(60, error), settings={"pause_on_outage": False}))
     assert (world.calls, len(world.dead)) == (20, 5)
     assert world.ended_s < 6
-    assert caplog.text.count("pause_on_outage=True") == hints
+
+
+@pytest.mark.parametrize("form", ["async run", "async batches"])
+@pytest.mark.parametrize("error", [NameError, ImportError, NotImplementedError])
+def test_a_bug_starts_no_pause(form, error):
+    assert len(outcome(Scenario(60, down(60, error), patience_s=8), form).dead) == 60
+
+
+def test_an_error_of_no_known_kind_gets_one_pause():
+    world = outcome(Scenario(60, down(3_600, Declined)))
+    assert len(world.dead) == 60
+    assert 300 < world.ended_s < 320
+
+
+def test_a_consumer_whose_calls_mostly_succeed_is_not_paused(caplog):
+    failing = set(random.Random(1).sample(range(100, 3_000), 600)) | set(range(0, 100, 10))
+
+    def error(number, _now_s):
+        return failing.remove(number) or TimeoutError() if number in failing else None
+
+    assert outcome(Scenario(3_000, error)).dead == []
+    assert "has paused" not in caplog.text
+
+
+def test_a_first_connection_error_gets_the_first_slow_delay():
+    errors = [ConnectionError(), LookupError(), LookupError()]
+    scenario = Scenario(2, lambda at, _: errors.pop() if errors and not at else None, patience_s=9)
+    assert outcome(scenario).stored == [1, 0]
+
+
+def mysql_error(driver, number):
+    return type("OperationalError", (Exception,), {"__module__": f"{driver}.errors"})(number, "")
+
+
+@pytest.mark.parametrize("driver", ["pymysql", "asyncmy", "MySQLdb", "mysql.connector"])
+def test_mysql_errors_are_judged_by_their_number(driver):
+    for number in (1040, 1114, 1203, 1205, 1226, 1290, 1792, 2013, 3032):
+        assert cause_of(mysql_error(driver, number), ()) is Cause.UNREACHABLE
+    assert cause_of(mysql_error(driver, 3819), (ConnectionError,)) is Cause.BAD_DATA
+    assert cause_of(mysql_error(driver, 1054), (ConnectionError,)) is Cause.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("state", "cause"),
+    [
+        *((one, Cause.UNREACHABLE) for one in ("08006", "25006", "53300", "57014", "57P01")),
+        *((one, Cause.BAD_DATA) for one in ("22001", "23505", "54000")),
+        ("40P01", Cause.UNKNOWN),
+    ],
+)
+def test_postgresql_errors_are_judged_by_their_sqlstate(state, cause):
+    error = psycopg.errors.lookup(state)()
+    in_django = django.db.OperationalError()
+    in_django.__cause__ = error
+    in_sqlalchemy = sqlalchemy.exc.OperationalError("", (), error)
+    in_asyncpg = asyncpg.PostgresError.new({"C": state, "M": ""})
+    for one in (error, in_django, in_sqlalchemy, in_asyncpg):
+        assert cause_of(one, ()) is cause
 
 
 @pytest.mark.parametrize(
@@ -96,9 +158,9 @@ def test_a_failure_just_before_close_still_uses_its_attempt():
 @pytest.mark.parametrize(
     ("statuses", "cause"),
     [
-        ((400, 404, 409, 422), Cause.BAD_DATA),
+        ((400, 409, 422), Cause.INVALID_REQUEST),
         ((429, 502, 503, 504), Cause.UNREACHABLE),
-        ((401, 403, 500), Cause.UNKNOWN),
+        ((401, 403, 404, 500), Cause.UNKNOWN),
     ],
 )
 def test_http_statuses(statuses, cause):

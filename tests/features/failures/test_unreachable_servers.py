@@ -113,4 +113,4 @@ def test_a_missing_socket_is_an_outage_with_uvloop_and_asyncmy(tmp_path, folder)
     subprocess.run([*install, tmp_path, "uvloop==0.24.0", "asyncmy==0.3.0"], check=True)
     command = [sys.executable, "-c", PROGRAM, tmp_path, folder]
     printed = subprocess.check_output(command, env=environment(), text=True)
-    assert printed.split() == [*["UNREACHABLE"] * 4, "UNKNOWN"]  # the last is a bad row
+    assert printed.split() == [*["UNREACHABLE"] * 4, "BAD_DATA"]

@@ -75,8 +75,8 @@ def worker_settings(given):
         flag = "--" + name.removesuffix("_ms").removeprefix("group_").replace("_", "-")
         if name == "pause_on" and value:
             flags += (f"{flag}={one.__module__}:{one.__name__}" for one in value)
-        elif name == "pause_on_outage" and value:
-            flags.append(flag)
+        elif name == "pause_on_outage":
+            flags.append(flag if value else "--no-pause-on-outage")
         elif name.startswith("pause_"):
             others[name] = value
         else:
@@ -129,7 +129,7 @@ class World:
             settings = worker_settings(settings)
         else:
             common = {"value_deserializer": "json", "deserialization_errors": "dead-letter"}
-            settings = {"pause_on_outage": "run" in form, **common, **settings}
+            settings = common | settings
         if self.scenario.in_deserializer:
             settings |= {"value_type": None, "value_deserializer": self._deserialize}
         settings |= {"bootstrap_servers": "127.0.0.1:1", "group_id": GROUP}

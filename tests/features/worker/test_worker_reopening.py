@@ -1,4 +1,4 @@
-"""`ringlog worker --reopen-lifespan`, and the exit codes of `--until-end`."""
+"""The reopening of a worker's lifespan, and the exit codes of `--until-end`."""
 
 import signal
 from contextlib import closing
@@ -7,7 +7,6 @@ from http.client import HTTPConnection
 import pytest
 
 from ringlog.client import BatchProducer
-from ringlog.tools.cli import main
 from tests.features.worker.test_worker import address, logged, shop  # noqa: F401 fixtures
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -61,7 +60,7 @@ def store(number: int):
 async def store_async(number: int): store(number)
 def store_all(numbers: list[int]): [store(one) for one in numbers]
 """
-REOPENS = ("--reopen-lifespan", "--retry-backoff", "0.06", "--retry-backoff-max", "0.1")
+REOPENS = ("--retry-backoff", "0.06", "--retry-backoff-max", "0.1")
 
 
 def set_server(shop, name):
@@ -123,7 +122,13 @@ def test_no_record_is_blamed_for_a_lifespan_that_cannot_open(database):
 def test_the_health_check_names_a_long_pause_and_still_passes(database):
     with (database.folder / "shop.py").open("a") as module:
         module.write("from ringlog.client.group.failures import pause\npause.LONG_PAUSE_MS = 200\n")
-    options = ("--lifespan", "shop:connect", "--metrics-listen", "127.0.0.1:0")
+    options = (
+        "--lifespan",
+        "shop:connect",
+        "--no-reopen-lifespan",
+        "--metrics-listen",
+        "127.0.0.1:0",
+    )
     with database.worker("store", *options, "--retry-backoff", "0.06") as process:
         port = int(logged(process, r":(\d+)/metrics")[1])
 
@@ -137,7 +142,7 @@ def test_the_health_check_names_a_long_pause_and_still_passes(database):
         assert get("/healthz") == (200, "ok\n")
         set_server(database, "second")
         send(database, *range(1, 20))
-        until(lambda: "--reopen-lifespan" in get("/healthz?verbose")[1])
+        until(lambda: "--lifespan" in get("/healthz?verbose")[1])
         assert get("/healthz") == (200, "ok\n")
         status, text = get("/healthz?verbose")
         assert status == 200
@@ -173,14 +178,16 @@ def test_a_signal_ends_a_worker_whose_lifespan_hangs(database):
     assert database.dead_letters() == 0
 
 
-@pytest.mark.parametrize(
-    ("options", "complaint"),
-    [([], "needs --lifespan"), (["--lifespan", "a:b", "--max-pause", "0"], "has no effect")],
-)
-def test_reopening_needs_a_lifespan_and_a_pause(capfd, options, complaint):
-    words = ["worker", "a:c", "--topic", "t", "--group", "g", "--reopen-lifespan", *options]
-    assert main(words) == 2
-    assert complaint in capfd.readouterr().err
+@pytest.mark.parametrize("options", [(), ("--processes", "1")])
+@pytest.mark.parametrize(("error", "code", "dead"), [("NameError", 3, 10), ("TimeoutError", 4, 0)])
+def test_a_job_that_fails_exits_with_an_error(shop, options, error, code, dead):
+    with (shop.folder / "shop.py").open("a") as module:
+        module.write(f"def fails(number: int):\n    raise {error}\n")
+    shop.send(*range(10))
+    limits = ("--until-end", "--max-pause=0.2", "--retry-backoff=0.01")
+    with shop.worker("fails", *limits, *options) as process:
+        assert process.wait(WAIT_TIMEOUT_S) == code
+    assert shop.dead_letters() == dead
 
 
 @pytest.mark.parametrize(

@@ -89,7 +89,7 @@ class _RinglogJobs(_Jobs):
 
     def run(self) -> float:
         tally = _Tally(self.events)
-        with self._member(pause_on_outage=True) as consumer:
+        with self._member() as consumer:
             consumer.run(tally.handle, until_end=True)
             return tally.rate()
 
@@ -112,13 +112,12 @@ class _RinglogJobs(_Jobs):
             tally.add([record.value["id"] for record in records])
             return tally.rate()
 
-    def _member(self, *, pause_on_outage: bool = False) -> Consumer[Any]:
+    def _member(self) -> Consumer[Any]:
         return Consumer(
             self.topic,
             group_id=uuid.uuid4().hex,
             bootstrap_servers=self.address,
             value_deserializer="json",
-            pause_on_outage=pause_on_outage,
         )
 
 

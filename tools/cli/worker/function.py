@@ -10,8 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
-from ringlog.client import BadRecords, Record, RejectRecord
+from ringlog.client import BadRecords, Record
 from ringlog.client.consumer.handlers.batch_scheduler import check_batch_handler
+from ringlog.client.decisions import Undecodable
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.batches import is_unchanged
 from ringlog.client.runtime.current_records import current_records
@@ -39,7 +40,7 @@ class Function(NamedTuple):
     def _takes_records(self) -> bool:
         return Record in (self.annotation, get_origin(self.annotation))
 
-    def handler(self, reject: Callable[[Record, str], object]) -> Callable[[Record], object]:
+    def handler(self, reject: Callable[[Record, Exception], object]) -> Callable[[Record], object]:
         """Return the handler for a consumer's `run`. `reject` dead-letters a record."""
         if self._takes_records:
             return self.call
@@ -51,7 +52,7 @@ class Function(NamedTuple):
             try:
                 envelope = Envelope.from_record(record)
             except DeserializationFailed as error:
-                return reject(record, error.cause)
+                return reject(record, Undecodable(error.cause))
             return self.call(envelope)
 
         return handle
@@ -101,7 +102,7 @@ def _envelopes(records: list[Record]) -> list[Envelope]:
         try:
             envelopes.append(Envelope.from_record(record))
         except DeserializationFailed as error:
-            invalid[index] = RejectRecord(error.cause)
+            invalid[index] = Undecodable(error.cause)
     if invalid:
         raise BadRecords(invalid)
     return envelopes

@@ -1,9 +1,10 @@
-"""`--reopen-lifespan`: close and open the lifespan of a paused worker before a probe.
+"""Close and open the lifespan of a paused worker before a probe.
 
 A closed connection raises the same errors as a server that is down, so probes that reuse it never
 succeed. The failure policy knows nothing of this module. It sees only calls that succeed or fail.
 
 - The lifespan is reopened only after a call has failed with an error that may mean an outage.
+- A lifespan that is slow to open, as when it loads a model, is reopened less often.
 - It is closed and opened on the main thread or task, which opened it first. A call asks for that,
   and waits.
 - No call runs while the lifespan is being reopened or is closed. If opening fails, the call that
@@ -31,6 +32,8 @@ from ringlog.tools.cli.worker.log_format import log_to_stderr
 from ringlog.tools.cli.worker.unfinished import Handler
 
 CHECK_S = 0.02
+WAIT_PER_OPENING = 3
+"""Calls must have failed for so many times as long as it last took to open the lifespan."""
 MAX_WAIT_S = 30.0
 """How long a probe waits for running calls, unless half of `--max-processing` is less."""
 
@@ -51,6 +54,7 @@ class Reopener:
         ask_main: Callable[[], object],
         *,
         pause_on: ErrorClasses,
+        opening_s: float,
         shares_all_values: bool,
     ) -> None:
         """`ask_main` must make the main thread or task call `reopen` or `reopen_async`.
@@ -67,8 +71,9 @@ class Reopener:
         self._lock = threading.Lock()
         """Guards the attributes below."""
         self._running = 0
-        self._has_failed = False
-        """Whether a call has failed since the lifespan was opened."""
+        self._opening_s = opening_s
+        self._failed_s: float | None = None
+        """When a call first failed, since the lifespan was opened or a call succeeded."""
         self._is_reopening = False
         self._open_error: BaseException | None = None
         """Why the lifespan is closed, or None if it is open."""
@@ -127,7 +132,9 @@ class Reopener:
 
     @property
     def _is_due(self) -> bool:
-        if self._is_stopping or not self._has_failed:
+        if self._is_stopping or self._failed_s is None:
+            return False
+        if time.monotonic() < self._failed_s + WAIT_PER_OPENING * self._opening_s:
             return False
         return self._consumer._is_paused_by_failures  # noqa: SLF001 not for applications
 
@@ -147,7 +154,7 @@ class Reopener:
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
-        has_failed = False
+        cause = None
         try:
             if self._values and _known_values.get() is not self._values:
                 _known_values.set(self._values)
@@ -155,12 +162,15 @@ class Reopener:
                     variable.set(value)
             yield
         except Exception as error:
-            has_failed = cause_of(error, self._pause_on) in {*OUTAGES, Cause.UNKNOWN}
+            cause = cause_of(error, self._pause_on)
             raise
         finally:
             with self._lock:
                 self._running -= 1
-                self._has_failed |= has_failed
+                if cause is None:
+                    self._failed_s = None
+                elif self._failed_s is None and cause in {*OUTAGES, Cause.UNKNOWN}:
+                    self._failed_s = time.monotonic()
 
     # -- Called by the main thread or task ---------------------------------------------------
 
@@ -194,6 +204,7 @@ class Reopener:
     def _opening(self) -> Iterator[None]:
         """Let the calls continue after the block. If a signal interrupts it, `stop` does that."""
         before = contextvars.copy_context()
+        began_s = time.monotonic()
         open_error = None
         try:
             yield
@@ -207,7 +218,8 @@ class Reopener:
             self._warn("cannot open the lifespan; the next call tries again", open_error)
         with self._lock:
             self._open_error = open_error
-            self._has_failed = False
+            self._opening_s = time.monotonic() - began_s
+            self._failed_s = None
             self._is_reopening = False
 
     def _note_values(self, before: contextvars.Context) -> None:

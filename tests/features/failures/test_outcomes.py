@@ -1,4 +1,4 @@
-"""The failure policy still gives the outcomes in `outcomes.csv`, which programs rely on.
+"""The failure policy gives the outcomes in `outcomes.csv`.
 
 A change elsewhere can shift the jitter of retries, and so an outcome. Write the file again with
 `compare_releases.py` only if its `compare` shows that nothing is worse, or if other seeds show that

@@ -1,0 +1,75 @@
+"""Decide whether a run with `until_end` has failed."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from ringlog.client.consumer.group_operations import Group
+from ringlog.client.errors import EndNotReached, TooManyDeadLetters
+from ringlog.client.network.engine import monotonic_ms
+from ringlog.storage.shell import shell_command
+
+MIN_DEAD_LETTERS = 10
+"""Fewer fail no job, because a small job may well have only bad records."""
+
+
+class Job:
+    """One run with `until_end`. Call it without the consumer's lock."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._failures = group.core.failures
+        self._before = self._totals()
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Have the failure policy treat the consumer as a job while the block runs."""
+        try:
+            with self._group.changed:
+                self._failures.policy.set_job(monotonic_ms(), is_job=True)
+            yield
+        finally:
+            with self._group.changed:
+                self._failures.policy.set_job(monotonic_ms(), is_job=False)
+
+    def check_outage(self) -> None:
+        """Raise EndNotReached if an outage has outlasted `max_pause_ms`."""
+        pause = self._failures.policy.pause
+        with self._group.changed:
+            why = pause.why if pause.has_outlasted_job(monotonic_ms()) else ""
+        if why:
+            raise EndNotReached(
+                f"an outage has outlasted max_pause_ms: the consumer has {why}",
+                hint="the remaining records stay in the group, so run the job again when the "
+                "dependency is back; if these records can never succeed, raise RejectRecord",
+            )
+
+    def check_dead_letters(self) -> None:
+        """Raise TooManyDeadLetters if most records have failed. Call it at the end."""
+        acked, given_up, rejected = (
+            now - before for now, before in zip(self._totals(), self._before, strict=True)
+        )
+        failed = given_up - rejected
+        if failed >= MIN_DEAD_LETTERS and failed > acked + rejected:
+            member = self._group.core.member
+            command = shell_command("ringlog group describe", member.group_id)
+            raise TooManyDeadLetters(
+                f"{failed} of {acked + given_up} records failed and became dead letters",
+                hint=f"`{command}` shows where they are; fix the cause, and redrive them",
+                dead_letters=failed,
+                acked=acked,
+                rejected=rejected,
+            )
+
+    def _totals(self) -> tuple[int, int, int]:
+        letters = self._failures.dead_letters
+        with self._group.changed:
+            acked = self._group.core.coordinator.ack_counts["records_acked"]
+            return acked, letters.noted, letters.rejected
+
+
+def stopped_early() -> EndNotReached:
+    """Return the error of a job whose consumer was closed from outside its handlers."""
+    return EndNotReached(
+        "the consumer was closed before the run had reached the end",
+        hint="the remaining records stay in the group, so run the job again",
+    )

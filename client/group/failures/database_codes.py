@@ -1,0 +1,68 @@
+"""Read what a database error means from its SQLSTATE or error number.
+
+The class is not enough: drivers raise `OperationalError` both for a lost connection and for a row
+that is too large for its index. No driver is imported.
+"""
+
+import enum
+from contextlib import suppress
+
+
+class Meaning(enum.Enum):
+    """What the server has said."""
+
+    DOWN = enum.auto()
+    TIMEOUT = enum.auto()
+    READ_ONLY = enum.auto()
+    """It is up, but refuses all writes."""
+    BAD_ROW = enum.auto()
+    OTHER = enum.auto()
+
+
+_SQLSTATES = {
+    **dict.fromkeys(("08", "28", "3D", "53", "57", "58", "25P03"), Meaning.DOWN),
+    **dict.fromkeys(("55P03", "57014"), Meaning.TIMEOUT),
+    "25006": Meaning.READ_ONLY,
+    **dict.fromkeys(("22", "23", "54"), Meaning.BAD_ROW),
+}
+"""PostgreSQL's codes, and its classes of two characters."""
+_MYSQL_NUMBERS = {
+    # Too many connections, a shutdown, offline mode, or a connection that was lost.
+    **dict.fromkeys((1040, 1203, 1226, 1053, 3032, 1047, 1927, 4031), Meaning.DOWN),
+    **dict.fromkeys((1152, 1158, 1159, 1160, 1161), Meaning.DOWN),
+    **dict.fromkeys((2002, 2003, 2005, 2006, 2013, 2026, 2055), Meaning.DOWN),
+    # The login is refused, or the server lacks memory or threads.
+    **dict.fromkeys((1044, 1045, 1049, 1129, 1130, 1037, 1041, 1135), Meaning.DOWN),
+    **dict.fromkeys((1205, 1317, 1969, 3024), Meaning.TIMEOUT),
+    # A read-only server or transaction, or a full disk or table.
+    **dict.fromkeys((1290, 1792, 1836, 1021, 1114), Meaning.DOWN),
+    # A value is too large or invalid, or fails a check.
+    **dict.fromkeys((1118, 1153, 1292, 1366, 1690, 3140, 3819, 4025), Meaning.BAD_ROW),
+}
+_MYSQL_DRIVERS = {"pymysql", "asyncmy", "MySQLdb", "mysql"}
+
+
+def meaning_of(error: BaseException) -> Meaning | None:
+    """Return None if the error is not a driver's, or has no code, as after a failed connect."""
+    packages = {str(kind.__module__).partition(".")[0] for kind in type(error).__mro__}
+    if packages & {"django", "sqlalchemy"}:
+        # They raise their own class from the driver's. SQLAlchemy wraps asyncpg's twice.
+        original = getattr(error, "orig", None) or error.__cause__
+        is_wrapper = isinstance(original, BaseException) and type(original) is not type(error)
+        return meaning_of(original) if is_wrapper and original is not None else None
+    with suppress(AttributeError, LookupError, TypeError):
+        if packages & _MYSQL_DRIVERS:
+            number = getattr(error, "errno", None) or error.args[0]
+            if isinstance(number, int) and number > 0:
+                return _MYSQL_NUMBERS.get(number, Meaning.OTHER)
+        elif state := _sqlstate(error, packages):
+            return _SQLSTATES.get(state) or _SQLSTATES.get(state[:2], Meaning.OTHER)
+    return None
+
+
+def _sqlstate(error: BaseException, packages: set[str]) -> str | None:
+    if "pg8000" in packages:
+        return str(error.args[0]["C"])
+    if packages & {"psycopg", "psycopg2", "asyncpg"}:
+        return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+    return None
