@@ -18,6 +18,7 @@ from uuid import UUID
 
 import msgspec
 
+from ringlog.client.values.mapped_objects import without_relationships
 from ringlog.client.values.models import attributes_in_model, converter, spells_nan
 from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
 from ringlog.client.values.typed_values import own_decoder, to_builtins
@@ -95,6 +96,9 @@ class JsonWriter:
             return [self._to_plain(item, f"{path}[{index}]") for index, item in enumerate(items)]
         if isinstance(value, msgspec.Raw):
             return msgspec.json.decode(value, type=msgspec.Raw)  # checks its syntax
+        value = without_relationships(value)
+        if isinstance(value, dict):
+            return self._to_plain(value, path)
         return self._object_to_plain(value, path)
 
     def _object_to_plain(self, value: object, path: str) -> object:

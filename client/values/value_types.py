@@ -57,6 +57,11 @@ def is_model_of(value: object, kind: object) -> bool:
     return is_choice and any(is_model_of(value, one) for one in get_args(kind))
 
 
+def is_mapped(cls: object) -> bool:
+    """Return True for a class that SQLAlchemy maps to a table."""
+    return hasattr(cls, "_sa_class_manager")
+
+
 def is_row(cls: object) -> bool:
     """Return True for an SQLModel table."""
     return is_pydantic(cls) and hasattr(cls, "__table__")

@@ -11,6 +11,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
+from ringlog.client.values.mapped_objects import without_relationships
 from ringlog.client.values.models import attributes_in_model, converter, spells_nan
 from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
 from ringlog.client.values.typed_values import dump_other, json_decoder, load_model, to_builtins
@@ -46,6 +47,7 @@ class Codec(Generic[T]):
     def encode(self, message: T) -> bytes:
         """Check a message against the schema and encode it."""
         try:
+            message = typing.cast("T", without_relationships(message))
             body = (
                 self._with_pydantic(message) if self._is_pydantic else self._with_msgspec(message)
             )

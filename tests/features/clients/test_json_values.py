@@ -277,3 +277,19 @@ def test_null_for_nan_can_still_be_chosen(caplog):
     assert JsonSerializer(nan_as_null=True)(Loose(item=math.nan)) == b'{"Item":null,"table":{}}'
     assert JsonSerializer()(Cleaned(item=math.nan)) == b'{"item":null}'
     assert "can arrive as null" in caplog.text
+
+
+def test_a_model_may_send_its_parent_as_an_id():
+    class Node(pydantic.BaseModel):
+        id: int
+        parent: Any = None
+        children: list[Any] = []
+
+        @pydantic.field_serializer("parent")
+        def as_id(self, parent):
+            return parent.id if parent else 0
+
+    root = Node(id=1)
+    root.children.append(Node(id=2, parent=root))
+    child = {"id": 2, "parent": 1, "children": []}
+    assert json.loads(JsonSerializer()(root)) == {"id": 1, "parent": 0, "children": [child]}

@@ -4,8 +4,10 @@ import asyncio
 import dataclasses
 import json
 from types import SimpleNamespace
+from typing import Any
 from unittest import mock
 
+import pydantic
 import pytest
 import sqlalchemy as sa
 import sqlmodel
@@ -14,8 +16,11 @@ from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, cre
 from sqlalchemy.orm import Mapped, mapped_column, relationship
 from sqlmodel.ext.asyncio.session import AsyncSession as ModelSession
 
-from ringlog.client import InvalidArgument, JsonSerializer, SerializationFailed
+from ringlog.client import BatchProducer, InvalidArgument, JsonSerializer, SerializationFailed
+from ringlog.envelope import Envelope
+from ringlog.pubsub.codec import Codec
 from ringlog.sqlalchemy import AsyncOutbox, Outbox
+from ringlog.testing import LocalBroker
 
 SECRET = "pbkdf2$secret"
 EVENTS = sa.text("SELECT record_value FROM ringlog_outbox ORDER BY id")
@@ -213,3 +218,67 @@ def test_sqlmodel_in_its_own_async_session():
         return list(map(json.loads, events))
 
     assert asyncio.run(send()) == [{"id": one, "buyer_id": 1} for one in (1, 2)]
+
+
+@dataclasses.dataclass
+class Holder:
+    item: Any
+
+
+class Model(pydantic.BaseModel, extra="allow"):
+    item: Any = None
+    parent: Any = pydantic.Field(None, exclude=True)
+
+
+def in_own_parent(order):
+    model = Model(item=order)
+    model.parent = model
+    return model
+
+
+@pytest.mark.parametrize("has_list", [False, True])
+@pytest.mark.parametrize(
+    ("wrap", "expected"),
+    [
+        (lambda order: order, ORDER),
+        (lambda order: {"items": [order]}, {"items": [ORDER]}),
+        (Holder, {"item": ORDER}),
+        (lambda order: Model(item=order), {"item": ORDER}),
+        (lambda order: Model(more=order), {"item": None, "more": ORDER}),
+        (in_own_parent, {"item": ORDER}),
+    ],
+)
+def test_json_has_no_related_row_outside_the_outbox(open_shop, has_list, wrap, expected):
+    shop = open_shop(has_list=has_list)
+    value = wrap(order := add_order(shop))
+    shop.session.commit()
+    serialize, codec = JsonSerializer(), Codec(dict)
+    for _ in range(2):  # a class that has been checked takes a faster path
+        assert json.loads(serialize(value)) == expected
+        assert json.loads(codec.encode({"value": value})) == {"value": expected}
+    assert "user" in sa.inspect(order).unloaded
+
+
+@pytest.mark.cluster
+def test_a_producer_sends_no_related_row(open_shop):
+    shop = open_shop()
+    order = add_order(shop)
+    shop.session.commit()
+    with LocalBroker() as broker, BatchProducer(value_serializer="json") as producer:
+        broker.create_topic("orders")
+        for _ in range(2):
+            producer.send_and_wait("orders", order, timeout=30)
+        broker.produce("orders", Envelope(source="shop", type="placed", payload=order))
+        assert [json.loads(one.value) for one in broker.records("orders")] == [ORDER] * 3
+
+
+def test_only_the_outbox_takes_a_mapped_object_without_fields():
+    class Base(orm.DeclarativeBase):
+        pass
+
+    class User(Base):
+        __tablename__ = "users"
+        password_hash: Mapped[str] = mapped_column(primary_key=True)
+
+    with pytest.raises(TypeError, match="User is not JSON serializable"):
+        JsonSerializer()(Holder(User(password_hash=SECRET)))

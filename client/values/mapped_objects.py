@@ -1,38 +1,44 @@
-"""Keeps related rows out of an event that holds mapped objects.
+"""Keeps related rows out of a value that holds mapped objects.
 
 A mapped object loads each relationship that is read, and the JSON serializer reads every field of a
 dataclass. An order's event would then have the customer's row, with its password hash.
+SQLAlchemy is imported only once one of its objects is seen.
 """
 # ruff: noqa: ANN401  values can be anything
 
 import copy
-import dataclasses
+import sys
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import msgspec
-import sqlalchemy
-from sqlalchemy import Column, SelectBase, TextClause
-from sqlalchemy.orm import InstanceState, Mapper
-from sqlalchemy.sql import visitors
 
-from ringlog.client.values.plain_values import ALWAYS_PLAIN
-from ringlog.client.values.value_comparison import fields_of
-from ringlog.client.values.value_types import is_pydantic
+from ringlog.client.values.models import attributes_in_model
+from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
+from ringlog.client.values.value_comparison import field_names, fields_of
+from ringlog.client.values.value_types import is_mapped, is_pydantic
+
+if TYPE_CHECKING:
+    from sqlalchemy.orm import InstanceState, Mapper
+
+_Replace = Callable[["InstanceState[Any]"], object]
 
 
-def state_of(value: object) -> InstanceState[Any] | None:
+def state_of(value: object) -> "InstanceState[Any] | None":
     """Return the state of a mapped object, or else None."""
-    is_mapped = hasattr(type(value), "_sa_class_manager")
-    state = sqlalchemy.inspect(value, raiseerr=False) if is_mapped else None
-    return state if isinstance(state, InstanceState) else None
+    if not is_mapped(type(value)):
+        return None
+    from sqlalchemy import inspect, orm
+
+    state = inspect(value, raiseerr=False)
+    return state if isinstance(state, orm.InstanceState) else None
 
 
-def states_in(value: object) -> list[InstanceState[Any]]:
+def states_in(value: object) -> list["InstanceState[Any]"]:
     """Return the states of the mapped objects in a value."""
     found = []
 
-    def note(state: InstanceState[Any]) -> object:
+    def note(state: "InstanceState[Any]") -> object:
         found.append(state)
         return state.obj()
 
@@ -45,7 +51,14 @@ def as_columns(value: object) -> object:
     return _replaced(value, _columns)
 
 
-def related_names(mapper: Mapper[Any]) -> set[str]:
+def without_relationships(value: object) -> object:
+    """Like `as_columns`, but only for classes with fields. JSON refuses other mapped objects."""
+    if "sqlalchemy.orm" not in sys.modules or is_plain(value, attributes_in_model):
+        return value
+    return _replaced(value, lambda one: _columns(one) if field_names(one.class_) else one.obj())
+
+
+def related_names(mapper: "Mapper[Any]") -> set[str]:
     """Return the attributes that read other rows: relationships, and subqueries."""
     subqueries = (one.key for one in mapper.column_attrs if _has_subquery(one.columns[0]))
     return {*mapper.relationships.keys(), *subqueries}
@@ -53,20 +66,25 @@ def related_names(mapper: Mapper[Any]) -> set[str]:
 
 def _has_subquery(expression: Any) -> bool:
     """SQL text counts too, because it could be a subquery."""
+    from sqlalchemy.sql import visitors
+    from sqlalchemy.sql.expression import SelectBase, TextClause
+    from sqlalchemy.sql.schema import Column
+
     return not isinstance(expression, Column) and any(
         isinstance(part, SelectBase | TextClause) or getattr(part, "is_literal", False)
         for part in visitors.iterate(expression)
     )
 
 
-def _columns(state: InstanceState[Any]) -> object:
+def _columns(state: "InstanceState[Any]") -> object:
     instance: Any = state.obj()
     mapper = state.mapper
     if is_pydantic(mapper.class_):
         return instance  # SQLModel leaves out its relationships itself, and its excluded fields
-    names = list(mapper.column_attrs.keys())
-    if dataclasses.is_dataclass(instance):  # it may keep a column out of its fields on purpose
-        names = [one.name for one in dataclasses.fields(instance)]
+    # A class may keep a column out of its fields on purpose.
+    names = field_names(mapper.class_) or mapper.column_attrs.keys()
+    if hasattr(instance, "__attrs_attrs__"):
+        names = [name for name in names if name[0] != "_"]  # as msgspec does
     related = related_names(mapper)
     for name, descriptor in mapper.all_orm_descriptors.items():
         if hasattr(descriptor, "target_collection"):  # an association proxy
@@ -74,9 +92,12 @@ def _columns(state: InstanceState[Any]) -> object:
     return {name: as_columns(getattr(instance, name)) for name in names if name not in related}
 
 
-def _replaced(value: Any, replace: Callable[[InstanceState[Any]], object]) -> Any:
-    """Replace the mapped objects in a value. Only the containers that change are copied."""
-    if type(value) in ALWAYS_PLAIN:
+def _replaced(value: Any, replace: _Replace, around: tuple[int, ...] = ()) -> Any:
+    """Replace the mapped objects in a value. Only the containers that change are copied.
+
+    `around` has the ids of the value's containers. A field that is not sent may refer back to one.
+    """
+    if type(value) in ALWAYS_PLAIN or id(value) in around:
         return value
     if (state := state_of(value)) is not None:
         return replace(state)
@@ -85,8 +106,9 @@ def _replaced(value: Any, replace: Callable[[InstanceState[Any]], object]) -> An
     if not isinstance(parts, dict):
         parts = fields_of(value) or {}
     changes = {}
+    around = (*around, id(value))
     for key, part in parts.items():
-        if (new := _replaced(part, replace)) is not part:
+        if (new := _replaced(part, replace, around)) is not part:
             changes[key] = new
     if not changes:
         return value
@@ -102,6 +124,10 @@ def _changed(value: Any, changes: dict[Any, object]) -> object:
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.replace(value, **changes)
     value = copy.copy(value)
+    extra = getattr(value, "__pydantic_extra__", None) or {}
     for name, new in changes.items():
-        object.__setattr__(value, name, new)  # the class may be frozen
+        if name in extra:
+            extra[name] = new
+        else:
+            object.__setattr__(value, name, new)  # the class may be frozen
     return value
