@@ -23,7 +23,7 @@ from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.network.operations import Steps
 from ringlog.client.runtime import default_cluster
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
-from ringlog.client.runtime.credentials import CredentialsSource, credentials_from
+from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
 
 P = ParamSpec("P")
@@ -85,7 +85,7 @@ class AsyncAdmin(NotCopyable):
         connections = ClientConfig(
             bootstrap_addresses(bootstrap_servers, os.environ),
             client_id=client_id,
-            credentials=credentials_from(credentials, os.environ),
+            credentials=default_cluster.credentials_for(bootstrap_servers, credentials),
             request_timeout_ms=request_timeout_ms,
             bootstrap_timeout_ms=bootstrap_timeout_ms,
             connect_timeout_ms=connect_timeout_ms,

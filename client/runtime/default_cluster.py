@@ -11,10 +11,21 @@ from dataclasses import replace
 from typing import Protocol
 
 from ringlog.client.runtime.config import BOOTSTRAP_VARIABLE, ClientConfig
+from ringlog.client.runtime.credentials import (
+    CREDENTIALS_VARIABLE,
+    Credentials,
+    CredentialsSource,
+    credentials_from,
+)
 from ringlog.client.runtime.unnamed_address import UnnamedAddress
 
 RECONNECT_CLOSE_S = 1.0
 """How long a client waits for its old cluster before it moves."""
+TEST_KEY_VARIABLE = "_RINGLOG_TEST_KEY"
+"""The address of a test's brokers, a space, and the key file for clients that name no address.
+
+In `RINGLOG_CREDENTIALS`, that key would also let in a client that the test expects to be refused.
+"""
 
 
 class Movable(Protocol):
@@ -32,22 +43,28 @@ class Movable(Protocol):
 
 redirects: dict[str, ClientConfig] = {}
 """The address and key of each test's brokers to which clients are redirected, innermost last."""
-without_keys: set[str] = set()
-"""The addresses of the tests' running brokers that use no keys."""
 _clients: dict[int, tuple["weakref.ref[Movable]", ClientConfig]] = {}
 """By `id`, because an application's subclass may not be hashable."""
+
+
+def redirected_key_file() -> str | None:
+    """Return the key file of the test's brokers that the environment names, unless it has a key."""
+    address, _, path = os.environ.get(TEST_KEY_VARIABLE, "").partition(" ")
+    is_current = address == os.environ.get(BOOTSTRAP_VARIABLE)
+    return path if path and is_current and CREDENTIALS_VARIABLE not in os.environ else None
+
+
+def credentials_for(servers: object, given: CredentialsSource) -> Credentials | None:
+    """Return the key of a new client, from its `bootstrap_servers` and `credentials` arguments."""
+    if given is None and _names_no_address(servers):
+        given = redirected_key_file()
+    return credentials_from(given, os.environ)
 
 
 def resolve(servers: object, connections: ClientConfig) -> ClientConfig:
     """Return the settings for a new client, whose `bootstrap_servers` argument was `servers`."""
     target = redirects.get(os.environ.get(BOOTSTRAP_VARIABLE, ""))
-    if target is None:
-        return connections
-    if not _names_no_address(servers):
-        # The key in the environment is only for the brokers that have put it there.
-        has_targets_key = connections.credentials == target.credentials
-        if has_targets_key and without_keys.issuperset(connections.bootstrap):
-            return replace(connections, credentials=None)
+    if target is None or not _names_no_address(servers):
         return connections
     # Pub/sub may have read the address and the key from the environment before the test began.
     is_outdated = connections.bootstrap != target.bootstrap

@@ -30,20 +30,14 @@ _lock = threading.RLock()
 
 
 @contextmanager
-def running(address: str, *, has_keys: bool) -> Iterator[None]:
-    """During the block, the clients that were made for `address` belong to these brokers.
-
-    No other test's brokers take them, or give them their key.
-    """
+def keeping_clients(address: str) -> Iterator[None]:
+    """During the block, no other test's brokers take the clients that were made for `address`."""
     addresses = set(bootstrap_addresses(address, {}))
     _running.append(addresses)
-    if not has_keys:
-        default_cluster.without_keys.update(addresses)
     try:
         yield
     finally:
         _running.remove(addresses)
-        default_cluster.without_keys.difference_update(addresses)
 
 
 @contextmanager
@@ -69,7 +63,11 @@ def redirected(address: str, key_file: str = "", *, returns: bool = False) -> It
 @contextmanager
 def named_in_environment(address: str, key_file: str) -> Iterator[None]:
     """Make these brokers the default of new clients and of subprocesses during the block."""
-    own = {BOOTSTRAP_VARIABLE: address, CREDENTIALS_VARIABLE: key_file or None}
+    own = {
+        BOOTSTRAP_VARIABLE: address,
+        CREDENTIALS_VARIABLE: None,
+        default_cluster.TEST_KEY_VARIABLE: f"{address} {key_file}" if key_file else None,
+    }
     with _lock:
         _named[address] = ({name: os.environ.get(name) for name in own}, own)
         _set_variables(own)

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Credentials
+from ringlog.client import Admin, BatchProducer, Credentials, RinglogError
 from ringlog.testing import LocalBroker, LocalCluster, servers
 from ringlog.tools.cli.security.keys import create_keys
 from ringlog.tools.launch.ports import HOST, free_port
@@ -106,3 +106,23 @@ def test_a_port_that_is_taken_meanwhile_is_replaced(monkeypatch, kind, number):
             started.produce("orders", "one")
             assert ports == []
             assert str(rival.getsockname()[1]) not in started.address + started.kafka_address
+
+
+def test_only_a_client_without_an_address_gets_the_key():
+    def topic_list(*flags):
+        command = [sys.executable, "-m", "ringlog", "topic", "list", *flags]
+        return subprocess.run(command, capture_output=True, text=True, check=False)
+
+    with LocalBroker(keys=True) as broker:
+        broker.create_topic("wages")
+        with Admin() as admin:
+            assert admin.list_topics() == ["wages"]
+        assert "wages" in topic_list().stdout
+        for named in ({"bootstrap_servers": broker.address}, {"credentials": ""}):
+            with Admin(**named) as admin, pytest.raises(RinglogError, match="key"):
+                admin.list_topics()
+        with BatchProducer(broker.address) as producer, pytest.raises(RinglogError, match="key"):
+            producer.send_and_wait("wages", "one", timeout=30)
+        refused = topic_list("-b", broker.address)
+        assert refused.returncode != 0
+        assert "key" in refused.stderr
