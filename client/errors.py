@@ -435,6 +435,13 @@ class InvalidArgument(ClientError, ValueError):
     """An argument is invalid."""
 
 
+class UnusableSetUp(InvalidArgument):
+    """Every call of a handler would fail, whatever its record. This ends the run.
+
+    It uses none of the record's attempts.
+    """
+
+
 class RecordTooLarge(ClientError, ValueError):
     """A record does not fit in a batch. The message gives its size, the limit and the setting."""
 

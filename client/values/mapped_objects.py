@@ -55,7 +55,12 @@ def without_relationships(value: object) -> object:
     """Like `as_columns`, but only for classes with fields. JSON refuses other mapped objects."""
     if "sqlalchemy.orm" not in sys.modules or is_plain(value, attributes_in_model):
         return value
-    return _replaced(value, lambda one: _columns(one) if field_names(one.class_) else one.obj())
+    return _replaced(value, _columns_of_fields)
+
+
+def _columns_of_fields(state: "InstanceState[Any]") -> object:
+    cls: type = state.class_
+    return _columns(state) if field_names(cls) else state.obj()
 
 
 def related_names(mapper: "Mapper[Any]") -> set[str]:
@@ -82,7 +87,8 @@ def _columns(state: "InstanceState[Any]") -> object:
     if is_pydantic(mapper.class_):
         return instance  # SQLModel leaves out its relationships itself, and its excluded fields
     # A class may keep a column out of its fields on purpose.
-    names = field_names(mapper.class_) or mapper.column_attrs.keys()
+    cls: type = mapper.class_
+    names = field_names(cls) or mapper.column_attrs.keys()
     if hasattr(instance, "__attrs_attrs__"):
         names = [name for name in names if name[0] != "_"]  # as msgspec does
     related = related_names(mapper)

@@ -13,10 +13,9 @@ from sqlalchemy.orm import Session, SessionTransaction
 from ringlog._outbox.database import Result
 from ringlog._outbox.processed_ids import TABLE, DatabaseStore, no_wait, rolled_back_error
 from ringlog._outbox.sql import qualified
-from ringlog.client.errors import InvalidArgument
+from ringlog.client.errors import InvalidArgument, UnusableSetUp
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.config import check_function
-from ringlog.client.runtime.handler_context import UnusableSetUp
 from ringlog.idempotency import DEFAULT_TTL_MS
 from ringlog.sqlalchemy.scopes import ScopeWatch, watching_scope
 from ringlog.sqlalchemy.tables import processed_table
