@@ -2,7 +2,6 @@
 
 import json
 import logging
-import re
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
@@ -28,8 +27,6 @@ MAX_STRUCT_FIELDS = 250
 MAX_WARNINGS = 20
 _EXACT_LENGTH = 16
 """A float keeps 15 digits, so it holds any number of this length with a point and no exponent."""
-_ESCAPE = re.compile(rb"(?i)\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f][\da-f]{2})|\\.")
-"""An escape in JSON. The group is half of a surrogate pair, which UTF-8 cannot hold."""
 
 
 def _number(text: str) -> float | Decimal:
@@ -99,7 +96,6 @@ class RowParser:
         self._hint = hint
         self._fields = fields
         self._keeps_surrogates = keeps_surrogates
-        self._has_replaced = False
         self.unseen = set(fields)
         """Those of the selected fields that have been null in every row so far."""
         self.skipped = 0
@@ -112,7 +108,7 @@ class RowParser:
             return {}
         try:
             if self._deserializer is None:
-                value = self._parse_json(data)
+                value = parse_json(data)
             else:
                 value = msgspec.to_builtins(
                     self._deserializer(data),
@@ -120,30 +116,18 @@ class RowParser:
                     str_keys=True,
                     enc_hook=dump_other,
                 )
-                if b"\\u" in data and not _is_unicode(value):
-                    value = self._parse_json(json.dumps(value, default=str).encode())
+            row = value if isinstance(value, dict) else {WHOLE_VALUE: value}
+            if self._fields:
+                row = {name: _nested_field(row, name) for name in self._fields}
+            if not self._keeps_surrogates and b"\\u" in data:
+                _check_unicode(row)
         except (RinglogError, ConnectionError):
             raise  # the schema registry has failed, which is no reason to skip a record
         except Exception as error:  # noqa: BLE001 a deserializer can raise anything
             return error
-        row = value if isinstance(value, dict) else {WHOLE_VALUE: value}
-        if self._fields:
-            row = {name: _nested_field(row, name) for name in self._fields}
+        if self.unseen:
             self.unseen = {name for name in self.unseen if row[name] is None}
         return row
-
-    def _parse_json(self, data: bytes) -> object:
-        try:
-            return _decode(data)
-        except msgspec.DecodeError:
-            if self._keeps_surrogates:
-                return parse_json(data)
-        replaced = _ESCAPE.sub(lambda found: rb"\ufffd" if found[1] else found[0], data)
-        value = parse_json(replaced)
-        if replaced != data and not self._has_replaced:
-            self._has_replaced = True
-            log.warning("a value has half of a surrogate pair; each such half becomes U+FFFD")
-        return value
 
     def refuse(self, record: Record, cause: Exception, *, is_survey: bool = False) -> None:
         """Raise for a record that has no row, or count it as skipped unless it will come again."""
@@ -160,12 +144,14 @@ class RowParser:
                 log.warning("%s; the record is skipped%s", text, more)
 
 
-def _is_unicode(value: object) -> bool:
+def _check_unicode(row: Row) -> None:
     try:
-        msgspec.json.encode(value)
+        msgspec.json.encode(row)
     except UnicodeEncodeError:
-        return False
-    return True
+        raise ValueError(
+            "it has half of a surrogate pair, as in a cut emoji, which only JSON Lines or a raw "
+            "value can hold"
+        ) from None
 
 
 def _nested_field(row: Row, name: str) -> object:

@@ -21,7 +21,7 @@ from ringlog.services.files.jobs.archived import Deliveries, Delivery
 from ringlog.services.files.jobs.contents import UNREADABLE, Contents
 from ringlog.services.files.jobs.signs import Sign, Signs, has_copied_time
 from ringlog.services.files.jobs.snapshots import Snapshot
-from ringlog.services.files.jobs.tasks import UPLOAD_HINT, Plan, Rules, Task
+from ringlog.services.files.jobs.tasks import Plan, Rules, Task
 
 _HOUR_NS = 3600 * 10**9
 
@@ -438,10 +438,13 @@ class _Matching:
                 self.plan.replaced.append(part)
             elif not self._has_records(part):
                 holder.part = part
+            elif self._has_cut_row(holder.file, part):
+                holder.part = part
+                holder.is_rewritten = True
+                holder.has_cut_row = True
             elif self._is_new(holder, part, was_rotated=len(arrived) > 1):
                 self.plan.replaced.append(part)
                 self.plan.notes.append(f"{holder.file.file.path} is new; the earlier file is gone")
-                self._warn_of_cut_row(holder.file, part)
             elif state.name in self._logs and self._contents.has_no_rows(holder.file):
                 # A quiet log was rotated, or the file is still being copied. The position stays
                 # as it is until the next run, in case the file then has its rows.
@@ -453,16 +456,11 @@ class _Matching:
                         task.part = part
                         task.is_rewritten = True
 
-    def _warn_of_cut_row(self, file: Snapshot, part: str) -> None:
-        """Report a delivery that may have been sent during an upload that no run could see."""
-        stored = self._positions[part]
-        is_suspect = self._rules.files_are == "deliveries" and self._states[part].open_bytes
-        if is_suspect and self._contents.has_grown_last_row(file, stored):
-            self.plan.warnings.append(
-                f"{file.file.path}: row {stored.rows} was sent without a line ending and has grown "
-                "since. If that was during an upload, the stored row is cut off, and the rows "
-                f"before it are now sent again; {UPLOAD_HINT}"
-            )
+    def _has_cut_row(self, file: Snapshot, part: str) -> bool:
+        """Return True if a delivery may have been sent during an upload that no run could see."""
+        if self._rules.files_are != "deliveries" or not self._states[part].open_bytes:
+            return False
+        return self._contents.has_grown_last_row(file, self._positions[part])
 
     def add_parts(self, changed: list[Task]) -> None:
         """Give each new file a key of its own."""

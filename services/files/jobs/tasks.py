@@ -9,8 +9,6 @@ from ringlog.client.jobs.positions import Position
 from ringlog.services.files.folders import CsvHeader
 from ringlog.services.files.jobs.snapshots import Snapshot
 
-UPLOAD_HINT = "add --min-age, or upload under a name that begins with _ and rename the file"
-
 
 class Rules(NamedTuple):
     """What the command says about its files."""
@@ -40,6 +38,8 @@ class Task:
     needs_reading: bool = True
     is_rotated: bool = False
     is_rewritten: bool = False
+    has_cut_row: bool = False
+    """Whether it counts as rewritten because the last stored row has grown."""
     is_guessed: bool = False
     """Whether a continued delivery could be a new one that repeats the rows before `start`."""
     damage: RinglogError | None = None

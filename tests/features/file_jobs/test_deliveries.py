@@ -172,12 +172,22 @@ def test_an_upload_is_continued_and_a_cut_row_is_held_back(target, cut, code, fi
     assert target.values() == [1250, 1250, 7]
 
 
-def test_an_upload_that_no_run_saw_is_reported_when_its_row_grows(target):
+@pytest.mark.parametrize("sends_all", [False, True])
+def test_an_upload_that_no_run_saw_is_refused_when_its_row_grows(target, sends_all):
     write("in/a", "1\n12")
     assert "warning" not in job(target)
     append("in/a", "50\n")
-    assert "the stored row is cut off" in job(target, "--quiet")
-    assert target.values() == [1, 12, 1, 1250]
+    write("in/b", "7\n")
+    for _ in range(2):
+        assert "the stored row is cut off" in job(target, "--quiet", code=2)
+    assert target.values() == [1, 12, 7]
+    if sends_all:
+        target.run("job", "delete", target.topic, "nightly", "--part", "a", "--yes")
+    else:
+        write("in/rest", "1250\n")
+        Path("in/a").unlink()
+    job(target)
+    assert target.values()[3:] == ([1, 1250] if sends_all else [1250])
 
 
 @sees_writers

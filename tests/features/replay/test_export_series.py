@@ -194,17 +194,26 @@ def test_a_range_that_may_lack_its_start_says_so(site):
         site.consumer().replay_arrow("t", TIME_MS, require_complete=True).read_all()
 
 
-def test_wide_deep_and_cut_values_do_not_stop_an_export(site):
+def test_wide_and_deep_values_do_not_stop_an_export(site):
     events = [{f"kind {kind}": dict.fromkeys(map(str, range(200)), 1)} for kind in range(11)]
     deep = b'{"deep":' + b"[" * 600 + b"NaN" + b"]" * 600 + b"}"
-    site.send([*events, deep, rb'{"text":"\\ud83d \ud83d\ude42 \ud83d"}'])
+    site.send([*events, deep, rb'{"text":"\\ud83d \ud83d\ude42"}'])
     assert site.export("a.jsonl").read_bytes().splitlines()[-2] == deep
-    assert site.run("export", "t", "-").endswith('🙂 \\ud83d"}\n')
-    assert parquet.read_table(site.export("a.parquet"))["text"][-1].as_py() == "\\ud83d 🙂 \ufffd"
-    assert "U+FFFD" in site.err
+    assert parquet.read_table(site.export("a.parquet"))["text"][-1].as_py() == "\\ud83d 🙂"
     out = site.run("export", "t", "-", "--format=csv", "--fields", "kind 0.7,absent")
     assert out.splitlines()[:3] == ['"kind 0.7","absent"', "1,", ","]
     assert "no record has a value in absent" in site.err
+
+
+@pytest.mark.parametrize("cut", [rb'{"n":2,"text":"\ud83d"}', rb'{"n":2,"in":[{"\ude42":1}]}'])
+def test_half_a_surrogate_pair_is_kept_or_refused(site, cut):
+    site.send([{"n": 1}, cut])
+    assert site.export("a.jsonl").read_bytes().splitlines()[-1] == cut
+    for form in ("csv", "parquet"):
+        site.run("export", "t", "-", "--format", form, code=1)
+        assert "offset 1: it has half of a surrogate pair" in site.err
+    assert parquet.read_table(site.export("a.parquet", "--skip-bad")).to_pylist() == [{"n": 1}]
+    assert site.run("export", "t", "-", "--format=csv", "--fields=n").split() == ['"n"', "1", "2"]
 
 
 def test_pandas_keeps_large_optional_ids(site):

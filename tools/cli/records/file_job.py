@@ -324,12 +324,23 @@ class FileJob:
     def _rewritten(self, task: Task) -> InvalidArgument:
         stored = self.writer.positions[task.part]
         name = file_state(task.part, stored).name
+        send_all = (
+            "to send all of this one, even rows that are stored, run: "
+            + self.writer.delete_command(part=name)
+        )
+        if task.has_cut_row:
+            return InvalidArgument(
+                f"{task.file.file.path} was not sent: row {stored.rows} was stored without a line "
+                "ending and has grown since. If that was during an upload, the stored row is cut "
+                "off, and the rows before it would be stored twice",
+                hint="move the rows from that one on to a new file, delete this file, and add "
+                f"--min-age for later uploads; {send_all}",
+            )
         return InvalidArgument(
             f"{task.file.file.path}: the file was rewritten, or is read with other options: job "
             f"{self.writer.name!r} has sent {counted(stored.rows, 'row')} of another {name!r}",
             hint="if it was rotated, name the rotated files too; if each new file has this name, "
-            "add --files-are deliveries, or --reused-names for a log; to send all of this one, "
-            f"even rows that are stored, run: {self.writer.delete_command(part=name)}",
+            f"add --files-are deliveries, or --reused-names for a log; {send_all}",
         )
 
 
