@@ -5,7 +5,7 @@ import os
 import stat
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO
@@ -63,6 +63,20 @@ class InputFiles:
     def kinds(self) -> list[str]:
         """Return the format of each file, as far as its name and the options tell."""
         return [self.reader(file).kind for file in self.files]
+
+    def csv_kind(self) -> str | None:
+        """Return "csv" or "export" if all inputs are named as CSV, and have that one format."""
+        if self.options.form is not None or set(self.kinds()) != {"csv"}:
+            return None
+        kinds = set()
+        for file, size in zip(self.files, self.sizes, strict=True):
+            reader = self.reader(file, is_silent=True)
+            if file.path != STDIN and size is not None:
+                # An error is reported when the file is sent.
+                with suppress(RinglogError, OSError), _opened(file.path) as stream:
+                    reader.rows(stream, ignore)
+            kinds.add(reader.kind)
+        return kinds.pop() if len(kinds) == 1 else None
 
     def check_for_job(self) -> None:
         """Raise InvalidArgument unless a later run can recognize each input."""

@@ -16,7 +16,7 @@ from ringlog.services.files.json_records import Content
 
 _CELL = re.compile(r'(?:"((?:[^"]++|"")*+)"|([^",]*+))(,|\Z)')
 METADATA = frozenset({"_partition", "_offset", "_timestamp", "_key", "_headers"})
-_HINT = "an export must be unchanged; to send its rows as they are, give --format csv or value"
+EDITED_HINT = "an export must be unchanged; to send its rows as values, give --format csv or jsonl"
 
 
 def exported_record(form: str, number: int, data: bytes, names: Any) -> Content:  # noqa: ANN401 a row's detail
@@ -29,7 +29,7 @@ def exported_record(form: str, number: int, data: bytes, names: Any) -> Content:
     except (ValueError, TypeError, LookupError, RecursionError, msgspec.MsgspecError) as error:
         unit = "row" if form == "parquet" else "line"
         raise line_error(
-            number, f"is not as ringlog export writes it: {error}", _HINT, unit
+            number, f"is not as ringlog export writes it: {error}", EDITED_HINT, unit
         ) from None
 
 
@@ -115,7 +115,7 @@ def csv_blocks(lists: Iterable[tuple[range, list[bytes]]]) -> Iterator[Block]:
             row += line + b"\n"
             quotes += line.count(b'"')
             if len(row) > MAX_RECORD_BYTES:
-                raise line_error(first, "is too long, or has an unclosed quote", _HINT)
+                raise line_error(first, "is too long, or has an unclosed quote", EDITED_HINT)
             if quotes % 2 == 0:
                 rows[first] = bytes(row[:-1].removesuffix(b"\r"))
                 row.clear()
@@ -123,8 +123,10 @@ def csv_blocks(lists: Iterable[tuple[range, list[bytes]]]) -> Iterator[Block]:
             try:
                 names = msgspec.convert(list(_cells(rows.pop(1))), list[str])
             except (ValueError, msgspec.ValidationError) as error:
-                raise line_error(1, f"is no header of an export: {error}", _HINT) from None
+                raise line_error(1, f"is no header of an export: {error}", EDITED_HINT) from None
+        if len(names) > 1:  # in a single column, an empty line is a null
+            rows = {number: text for number, text in rows.items() if text.strip()}
         if rows:
             yield Block(list(rows), list(rows.values()), [names] * len(rows))
     if row:
-        raise line_error(first, "has an unclosed quote", _HINT)
+        raise line_error(first, "has an unclosed quote", EDITED_HINT)

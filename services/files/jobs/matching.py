@@ -438,13 +438,8 @@ class _Matching:
                 self.plan.replaced.append(part)
             elif not self._has_records(part):
                 holder.part = part
-            elif self._has_cut_row(holder.file, part):
-                holder.part = part
-                holder.is_rewritten = True
-                holder.has_cut_row = True
             elif self._is_new(holder, part, was_rotated=len(arrived) > 1):
-                self.plan.replaced.append(part)
-                self.plan.notes.append(f"{holder.file.file.path} is new; the earlier file is gone")
+                self._replace(holder, part)
             elif state.name in self._logs and self._contents.has_no_rows(holder.file):
                 # A quiet log was rotated, or the file is still being copied. The position stays
                 # as it is until the next run, in case the file then has its rows.
@@ -456,11 +451,16 @@ class _Matching:
                         task.part = part
                         task.is_rewritten = True
 
-    def _has_cut_row(self, file: Snapshot, part: str) -> bool:
-        """Return True if a delivery may have been sent during an upload that no run could see."""
-        if self._rules.files_are != "deliveries" or not self._states[part].open_bytes:
-            return False
-        return self._contents.has_grown_last_row(file, self._positions[part])
+    def _replace(self, task: Task, part: str) -> None:
+        """Take a file as new, unless it may have been sent during an upload that no run saw."""
+        is_suspect = self._rules.files_are == "deliveries" and self._states[part].open_bytes
+        if is_suspect and self._contents.has_grown_last_row(task.file, self._positions[part]):
+            task.part = part
+            task.is_rewritten = True
+            task.has_cut_row = True
+        else:
+            self.plan.replaced.append(part)
+            self.plan.notes.append(f"{task.file.file.path} is new; the earlier file is gone")
 
     def add_parts(self, changed: list[Task]) -> None:
         """Give each new file a key of its own."""

@@ -2,6 +2,7 @@
 
 import json
 import random
+import shlex
 
 import pyarrow as pa
 import pytest
@@ -49,6 +50,61 @@ def test_produce_reads_back_what_export_writes(site, name, layout):
     if others:
         site.run("produce", "copy", path, "--key-field", "id", code=2)
         assert "have their own keys" in site.err
+
+
+@pytest.mark.parametrize("layout", ["--raw", "--metadata"])
+def test_an_export_that_another_tool_has_saved_does_not_lose_its_keys(site, layout):
+    site.send([{"n": 1}], key="k")
+    row = json.loads(site.export("a.jsonl", layout).read_text())
+    text = site.export("a.csv", layout).read_text()
+    saved = [
+        ("b.jsonl", json.dumps(row, sort_keys=True)),
+        ("b.csv", text.replace('"', "", 2 * text.splitlines()[0].count(",") + 2)),
+        ("b.csv", text.replace(",", ";")),
+        ("b.csv", text.upper()),
+        ("b.csv", "sep=,\n" + text),
+    ]
+    for name, content in saved:
+        (site.folder / name).write_text(content)
+        site.run("produce", "t", site.folder / name, code=2)
+        assert "an export must be unchanged" in site.err
+    printed = site.run("consume", "t", "--until-end", "--format", "json")
+    loadable = {
+        "c.jsonl": json.dumps(row),
+        "d.jsonl": json.dumps(json.loads(printed), sort_keys=True),  # as by jq -S
+        "c.csv": text + "\n \n",
+    }
+    for name, content in loadable.items():
+        (site.folder / name).write_text(content)
+        site.run("produce", "t", site.folder / name)
+    records = site.consumer(value_deserializer="json").replay("t")
+    assert [(one.key, one.value) for one in records] == [(b"k", {"n": 1})] * 4
+
+
+def test_a_value_that_only_mentions_the_columns_of_an_export_is_sent(site):
+    site.send([{"n": 1}])
+    value = {"failed": json.loads(site.export("a.jsonl", "--metadata").read_text())}
+    (site.folder / "app.jsonl").write_text(json.dumps(value))
+    (site.folder / "app.log").write_text(f"WARN {value}\n")
+    site.run("produce", "t", site.folder / "app.jsonl")
+    site.run("produce", "t", site.folder / "app.log")
+    values = [one.value.decode() for one in site.consumer().replay("t")]
+    assert values[1:] == [json.dumps(value), f"WARN {value}"]
+
+
+@pytest.mark.parametrize("stored", [1, 2])
+def test_the_command_that_resumes_an_export_still_reads_it_as_one(site, stored):
+    values = [{"n": n} for n in range(3)]
+    site.send(values, key="k")
+    site.admin.create_topic("copy")
+    path = site.export("a.csv", "--metadata")
+    whole = path.read_text()
+    path.write_text("\n".join([*whole.splitlines()[: 1 + stored], "0,\n"]))
+    site.run("produce", "copy", path, code=2)
+    path.write_text(whole)
+    site.run(*shlex.split(site.err.partition("to resume, run: ringlog ")[2]))
+    records = site.consumer(value_deserializer="json").replay("copy")
+    assert [(one.key, one.value) for one in records] == [(b"k", value) for value in values]
 
 
 def test_an_edited_export_is_refused_rather_than_misread(site):

@@ -160,8 +160,8 @@ def check_against_files(inputs: InputFiles) -> None:
         )
     if kinds and (option := _csv_option(source)) and kinds.isdisjoint(CSV_FORMS):
         raise InvalidArgument(f"{option} applies only to CSV", hint="add --format csv")
-    if source.skip == 1 and source.form is None and kinds == {"csv"}:
+    if source.skip == 1 and (kind := inputs.csv_kind()):
         raise InvalidArgument(
             "--skip 1 would leave out the first row below the header row, which is never sent",
-            hint="omit it; to skip that row too, add --format csv",
+            hint=f"omit it; to skip that row too, add --format {kind}",
         )

@@ -36,15 +36,21 @@ def progress(
 
 def resume_advice(inputs: InputFiles) -> Callable[[int], str]:
     """Return a function that says how to continue after a number of records."""
-    # Without a format, `--skip 1` is refused as an attempt to skip the header row.
-    form = "csv" if set(inputs.kinds()) == {"csv"} else inputs.options.form
-    before, after = map(shell.join, _command_around_skip(inputs.arguments, form))
-    # `say` escapes control characters, which would change the command.
     is_repeatable = STDIN not in inputs.paths and None not in inputs.sizes
-    is_printable = escape_text(before + after) == before + after
-    if not (is_repeatable and is_printable):
-        return "to resume, send the same input with --skip {}".format
-    return lambda skip: f"to resume, run: {before} --skip {skip} {after}".rstrip()
+    commands = {
+        form: _command_around_skip(inputs.arguments, form or inputs.options.form)
+        for form in (None, "csv", "export")
+    }
+
+    def advice(skip: int) -> str:
+        # Without a format, `--skip 1` is refused as an attempt to skip the header row.
+        before, after = map(shell.join, commands[inputs.csv_kind() if skip == 1 else None])
+        # `say` escapes control characters, which would change the command.
+        if is_repeatable and escape_text(before + after) == before + after:
+            return f"to resume, run: {before} --skip {skip} {after}".rstrip()
+        return f"to resume, send the same input with --skip {skip}"
+
+    return advice
 
 
 def command_with_format(inputs: InputFiles, form: str | None) -> str:
