@@ -177,7 +177,15 @@ def test_csv_exports_are_the_same(seed):
     first = random_batches(rng, shape)
     passes = [first, first + random_batches(rng, shape)]
     skips = rng.random() < 0.5
-    layout = writers.Layout(rng.random() < 0.3, rng.random() < 0.1, None, rng.random() < 0.3)
+    layout = writers.Layout(
+        metadata=rng.random() < 0.3,
+        raw=rng.random() < 0.1,
+        schema=None,
+        keep_formulas=rng.random() < 0.3,
+        marks_deletions=False,
+        selects_fields=False,
+        path=None,
+    )
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(writers, "LIST_RECORDS", 4)
         found = csv_export(new_parser(True, skips), passes, layout)
