@@ -88,6 +88,7 @@ def test_a_doubtful_file_is_refused_with_the_cause(target, name, content, cause)
     ("content", "options", "values"),
     [
         ("1;2\n", ["--columns=a,b"], [{"a": "1", "b": "2"}]),
+        ("1;2\n", ["--columns=a", "--columns=b"], [{"a": "1", "b": "2"}]),
         ("land,2024\nNO,7\n", ["--columns=first-row"], [{"land": "NO", "2024": "7"}]),
         ("word\nWord\n", ["--columns=first-row"], [{"word": "Word"}]),
         ("a,b\nTotal,1\n", ["--csv-keep-totals"], [{"a": "Total", "b": "1"}]),

@@ -25,6 +25,7 @@ def input_format(
     key_separator: str | None,
     null_marker: str | None,
     csv_separator: str | None,
+    columns: tuple[str, ...],
     column_types: tuple[str, ...],
     quiet: bool,
     **others: Any,  # noqa: ANN401  options that need no conversion
@@ -36,6 +37,7 @@ def input_format(
     source = InputFormat(
         form="bytes" if others["raw"] and form in {None, "value"} else form,
         csv_separator=csv_separator,
+        columns=",".join(columns) if columns else None,
         column_types=parse_column_types(column_types),
         delimiter=parse_separator(delimiter),
         key=None if key is None else os.fsencode(key),
