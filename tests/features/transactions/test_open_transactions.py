@@ -106,7 +106,7 @@ def test_a_read_to_the_end_waits_and_names_the_transaction(broker, slow, caplog,
     "options",
     [
         ("--from-beginning",),
-        ("--group", "g"),
+        ("--group", "g", "--ack"),
         pytest.param(("--last", "2"), marks=pytest.mark.long),
     ],
 )
