@@ -545,6 +545,8 @@ class DeliveryFailed(ClientError):
     which records failed, and whether they may still be stored.
     """
 
+    _is_stray = False  # True if no call of a handler answers for the records
+
 
 def some_of(names: Sequence[object], most: int = 12) -> str:
     """Join the first `most` names for an error message, and count the rest."""

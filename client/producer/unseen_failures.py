@@ -7,6 +7,9 @@ callback, or `run` has failed the record whose handler sent it.
 its topic, of which the program has dropped every delivery, so that it can no longer look. A
 delivery keeps its batch alive, so a weak reference to the batch tells that.
 
+A call of a handler keeps its deliveries until they are seen. So abandoned failures are *stray*: no
+record fails for them. Their error ends `run`, which would otherwise swallow it.
+
 The I/O thread adds failures, any thread takes them, and the garbage collector may report a batch
 at any point. So there is no lock: whoever removes an entry from its dict owns it.
 """
@@ -45,6 +48,8 @@ class UnseenFailures:
         """Those whose batch has been freed. The next `send` that opens a batch counts them."""
         self._abandoned: dict[str, tuple[int, RinglogError]] = {}
         """The number of abandoned records and their last error, by topic."""
+        self.strays: weakref.WeakSet[object] = weakref.WeakSet()
+        """The batches that were opened by a stray send."""
 
     def add(self, failed: Batch, error: RinglogError) -> None:
         """Note a failed batch, which may be a part of the batch that the deliveries refer to."""
@@ -63,13 +68,24 @@ class UnseenFailures:
         if self._abandoned and (found := self._abandoned.pop(topic, None)):
             count, error = found
             cause = f"this record was not sent, because {_describe(count, error, 'earlier ')}"
-            raise DeliveryFailed(cause, hint=error.hint) from error
+            raise _as_stray(DeliveryFailed(cause, hint=error.hint)) from error
+
+    def raise_strays(self) -> None:
+        """Raise DeliveryFailed for the unseen failures that no call of a handler answers for."""
+        for failure, reference in self._held.copy().items():
+            if (batch := reference()) is None or batch in self.strays:
+                self._abandon(failure)
+        if self._abandoned and (error := self._take_abandoned()):
+            raise _as_stray(error)
 
     def take(self) -> DeliveryFailed | None:
         """Return the error for all unseen failures, which then count as seen."""
         for failure in list(self._held):
             self._abandon(failure)
         self._dropped.clear()
+        return self._take_abandoned()
+
+    def _take_abandoned(self) -> DeliveryFailed | None:
         total = 0
         last = None
         for topic in list(self._abandoned):
@@ -94,6 +110,11 @@ def delivery_failed(count: int, last: RinglogError) -> DeliveryFailed:
     """Build the error for `count` failed records."""
     error = DeliveryFailed(_describe(count, last), hint=last.hint)
     error.__cause__ = own_copy(last)
+    return error
+
+
+def _as_stray(error: DeliveryFailed) -> DeliveryFailed:
+    error._is_stray = True  # noqa: SLF001 not for users
     return error
 
 

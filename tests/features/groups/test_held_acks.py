@@ -4,6 +4,7 @@ import asyncio
 import random
 import signal
 import threading
+import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -121,6 +122,49 @@ def test_after_the_handlers_own_ack_a_failed_send_raises_in_the_producer(broker,
         consumer.run(forward, until_end=True)
     with pytest.raises(DeliveryFailed):
         producer.flush()
+
+
+def in_thread(pool, producer, record):
+    """Send from a thread that does not have the context of the handler's call."""
+    stamp = YEAR_2200_MS if record.offset == 5 else None
+    pool.submit(producer.send, "out", str(record.offset), timestamp_ms=stamp).result()
+
+
+@pytest.mark.parametrize("form", ["run", "batches", "asyncio"])
+def test_a_failed_send_of_another_thread_ends_the_run_at_its_flush(broker, admin, producer, form):
+    def forward(record):
+        in_thread(pool, producer, record)
+        producer.flush()
+
+    async def main():
+        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
+            await consumer.run(partial(asyncio.to_thread, forward), until_end=True)
+
+    def run():
+        if form == "asyncio":
+            return asyncio.run(main())
+        with Consumer("in", **settings_of(broker)) as consumer:
+            if form == "run":
+                return consumer.run(forward, until_end=True)
+            return consumer.run_batches(lambda batch: list(map(forward, batch)), until_end=True)
+
+    with ThreadPoolExecutor() as pool, pytest.raises(DeliveryFailed, match="1 record"):
+        run()
+    assert admin.describe_group("g").lag >= 15
+
+
+def test_a_retry_does_not_swallow_the_failure_of_an_earlier_record(broker, producer):
+    def forward(record):
+        in_thread(pool, producer, record)
+        time.sleep(0.05)
+
+    with (
+        ThreadPoolExecutor() as pool,
+        pytest.raises(DeliveryFailed),
+        producer,
+        Consumer("in", **settings_of(broker)) as consumer,
+    ):
+        consumer.run(forward, until_end=True)
 
 
 @pytest.fixture
