@@ -25,12 +25,19 @@ class CallEnds:
         self._held = turn.core.held_acks
         self._call = handler_sends.begin_call()
         self._failures = self._held.failures
-        """The count of `HeldAcks` when the last call ended."""
+        """The count of `HeldAcks` when the job was taken, or its last call ended."""
         assert self._call.sent is not None
         self.first_sends = self._call.sent
         """Not empty from this worker's first send on."""
         self.has_held = self._held.is_used
         """While this and `first_sends` are empty, a handler's record can be acked at once."""
+
+    def on_job_taken(self) -> None:
+        """Forget the failures so far, or a retry would seem to have overtaken itself.
+
+        Hold the consumer's lock, so that no failure comes between taking the job and this call.
+        """
+        self._failures = self._held.failures
 
     def wait(self, record: Record, done: object) -> object:
         """Wait for what must end before the record is answered. Return the handler's result."""

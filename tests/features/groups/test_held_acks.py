@@ -106,6 +106,19 @@ def test_the_same_holds_in_asyncio(broker, admin, producer, is_blocking):
     assert_outcome(broker, admin)
 
 
+def test_an_async_idempotent_handler_commits_its_id_after_its_sends(broker, admin, producer):
+    @idempotent(MemoryStore(), name="forward")
+    async def forward(record):
+        producer.send("out", output_of(record))
+
+    async def main():
+        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
+            await consumer.run(forward, until_end=True)
+
+    asyncio.run(main())
+    assert_outcome(broker, admin)
+
+
 def test_a_failure_that_the_handler_has_seen_is_its_own_decision(broker, admin, producer):
     with Consumer("in", **settings_of(broker)) as consumer:
         consumer.run(lambda _: producer.send("out", TOO_LARGE).exception(), until_end=True)
@@ -202,6 +215,26 @@ def test_the_worker_goes_on_and_close_waits(broker, admin, producer, frozen, mon
         until(lambda: "the acks of 17 records are stuck" in consumer.health().why)
         threading.Timer(0.2, thaw).start()
     assert admin.describe_group("g").lag == 0
+
+
+@pytest.mark.parametrize(("order", "again"), [("key", [3, 5, 7]), ("block", [3, 4, 5, 6, 7])])
+def test_records_that_ran_ahead_of_a_failed_send_follow_its_retry(broker, frozen, order, again):
+    slow, thaw = frozen
+    make_topic(broker.address, "in")
+    with BatchProducer(broker.address) as producer:
+        producer.send_many("in", [b""] * 8, ["even", "odd"] * 4)
+    calls = []
+
+    def forward(record):
+        if record.offset == 3 and record.attempt == 1:
+            slow.send("out", "3", timestamp_ms=YEAR_2200_MS)
+        calls.append(record.offset)
+        if len(calls) == 8:
+            thaw()
+
+    with Consumer("in", **settings_of(broker, retry_order=order)) as consumer:
+        consumer.run(forward, until_end=True)
+    assert calls[8:] == again
 
 
 def test_the_worker_waits_when_too_many_acks_are_held(broker, producer, frozen, monkeypatch):
