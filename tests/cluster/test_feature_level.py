@@ -7,6 +7,7 @@ from ringlog.registry.errors import FeatureRefused, RegistryRefused
 from ringlog.registry.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL, REGISTERED_VERSION
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.local_cache import RegistryCache
+from tests.fixtures.clusters import LONG_SESSION, cluster_of
 from tests.fixtures.registries import CLUSTER, Registries, controller_of, create, topic
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import zookeeper_client
@@ -84,3 +85,14 @@ def test_a_level_that_zookeeper_has_lost_is_published_at_start(world, client):
     upgraded = world.open(2, software_version=REGISTERED_VERSION)
     world.open(1)
     until(lambda: upgraded.membership().feature_level == FEATURE_LEVEL)
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_a_broker_begins_a_new_format_by_itself_only_if_it_may(
+    world, client, zookeeper, tmp_path, is_allowed
+):
+    store_level(client, OLDEST_PEER_LEVEL)
+    settings = LONG_SESSION | {"RINGLOG_AUTO_RAISE_FEATURE_LEVEL": str(is_allowed).lower()}
+    with cluster_of(tmp_path, zookeeper.hosts, 1, settings) as cluster, cluster.admin() as admin:
+        admin.create_topic("grows")  # that it may grow is a new field of its znode
+    assert stored_level(client) == (FEATURE_LEVEL if is_allowed else OLDEST_PEER_LEVEL)

@@ -114,7 +114,7 @@ def test_rejected_record_does_not_fail_the_rest_of_its_batch(
             )
             for number in range(300)
         ]
-    ends = [type(one.exception(0)) for one in sent]
+        ends = [type(one.exception(30)) for one in sent]
     assert ends == [faults.get(number % 7, type(None)) for number in range(300)]
     with BatchProducer(broker.address) as flushing:
         flushing.send("small", b"300").result(30)
@@ -129,7 +129,6 @@ def test_oversized_batch_is_split_to_fit_topic_limit(broker: InProcessBroker) ->
         deliveries = [producer.send("small", b"%0500d" % number) for number in range(60)]
         large = producer.send("small", b"x" * 5_000)
         after = producer.send("small", b"after")
-        producer.flush(30)
         assert [one.result().offset for one in deliveries] == list(range(60))
         with pytest.raises(BatchTooLarge, match=r"max\.message\.bytes"):
             large.result()

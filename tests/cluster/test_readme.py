@@ -193,7 +193,8 @@ def test_cluster_example_brokers_find_each_other(
             assert command.endswith(" --broker-key broker.key")
             folder = tmp_path / str(number)
             folder.mkdir()
-            shutil.copy(tmp_path / "broker.key", folder)
+            for name in ("broker.key", "zookeeper.auth"):
+                shutil.copy(tmp_path / name, folder)
             running.enter_context(broker_from(command, folder, environment(addresses[number])))
         with Admin(addresses) as admin:
             until(lambda: [row.broker_id for row in admin.describe_cluster().brokers] == [1, 2, 3])

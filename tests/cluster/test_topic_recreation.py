@@ -96,7 +96,11 @@ class Traffic:
 
     def _write(self) -> None:
         with BatchProducer(
-            self._bootstrap, max_block_ms=500, delivery_timeout_ms=10_000, linger_ms=0
+            self._bootstrap,
+            max_block_ms=500,
+            delivery_timeout_ms=10_000,
+            linger_ms=0,
+            raise_on_failure=False,
         ) as producer:
             while not self._stopping.wait(0.002):
                 value = b"noise %d" % len(self.sent)

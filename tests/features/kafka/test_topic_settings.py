@@ -64,7 +64,6 @@ def test_only_the_records_outside_the_timestamp_bounds_fail(broker):
     ):
         admin.alter_topic("t", bounds)
         sent = [producer.send("t", b"x", partition=0, timestamp_ms=one) for one in times]
-        producer.flush()
         for delivery, word in ((sent[1], "behind"), (sent[3], "ahead")):
             with pytest.raises(InvalidTimestamp, match=word):
                 delivery.result()

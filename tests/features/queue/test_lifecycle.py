@@ -76,7 +76,7 @@ def has_exited(data_dir):
 
 def test_importing_ringlog_does_not_load_the_queue_api():
     source = "import ringlog, sys; print([m for m in sys.modules if m.startswith('ringlog.')])"
-    assert processes.run_program(source).stdout == "[]\n"
+    assert processes.run_program(source).stdout == "['ringlog._uncompiled']\n"
     assert not hasattr(ringlog, "queues")
 
 

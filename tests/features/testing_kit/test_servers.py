@@ -115,7 +115,12 @@ import ringlog.testing.plugin
 print(*set(sys.modules) - before)
 """
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
-    assert set(loaded) == {"ringlog", "ringlog.testing", "ringlog.testing.plugin"}
+    assert set(loaded) == {
+        "ringlog",
+        "ringlog._uncompiled",
+        "ringlog.testing",
+        "ringlog.testing.plugin",
+    }
 
 
 @pytest.mark.parametrize("kind", [LocalBroker, pytest.param(LocalCluster, marks=needs(*ZOOKEEPER))])

@@ -121,16 +121,15 @@ KEEP_SENDING = """
     while True:
         time.sleep(0.1)
         producer.send("orders", {"item": "ink"})
-        print("send returned", flush=True)
 """
 
 
-def test_a_producer_that_stays_open_only_logs_its_losses(python, full):
+def test_a_producer_that_stays_open_raises_its_losses(python, full):
     code = REPORT_ERRORS + impatient(program("tutorial", "# send.py")) + KEEP_SENDING
     process = python(full, "-c", code)
     process.wait_for_log("paged for")
-    process.wait_for_log("send returned", process.log.count("send returned") + 3)
-    assert process.poll() is None
+    assert process.exit_code() == 1
+    assert "this record was not sent" in process.log
     assert full.records("orders") == []
 
 

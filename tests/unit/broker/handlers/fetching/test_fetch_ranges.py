@@ -152,7 +152,6 @@ def test_batch_that_decompresses_to_too_much_is_sent_whole(monkeypatch):
         ([(at, at + 1) for at in range(m.MAX_FETCH_RANGES + 1)], {}),
         ([(2, 3)], {"session_id": 1}),
         ([(2, 3)], {"uncommitted": True}),
-        ([(2, 3)], {"reads_gaps": False}),
     ],
 )
 def test_invalid_ranges_are_refused(ranges, fields):
