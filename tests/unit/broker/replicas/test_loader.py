@@ -7,6 +7,7 @@ import pytest
 from ringlog.broker.peers.replica_states import ReplicaStatus
 from ringlog.client.errors import LeaderNotAvailable, PartitionDamaged
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
+from ringlog.registry.placement.assign import placeholder_directory
 from ringlog.replication.raft import Raft
 from ringlog.storage.errors import DamagedLog
 from ringlog.storage.segments.segment import segment_name
@@ -163,7 +164,7 @@ def test_damage_while_handling_a_raft_message_does_not_stop_the_broker(
 
 def test_directory_not_in_the_assignment_creates_an_empty_replica() -> None:
     cluster = Replicated()
-    rows = (Assignment((1, 2), directories=("directory-uuid-1", "uuid-of-a-lost-disk")),)
+    rows = (Assignment((1, 2), directories=("directory-uuid-1", placeholder_directory(2))),)
     topic = TopicInfo("u", bytes(16), TopicState.CREATING, {}, rows, 1)
     cluster.registries[1].create_topic(topic)
     cluster.settle()
