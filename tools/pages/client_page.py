@@ -227,11 +227,11 @@ def _group_settings() -> list[str]:
     ]
     for field, meaning in _fields(_node(Settings)):
         name = ast.unparse(field.target)
-        if name == "share_from_start":  # only Kafka clients have it
+        if name in {"share_from_start", "has_chosen_order"}:  # no consumer can set these
             continue
         low, high = LIMITS.get(name, (0, 0))
         values = f"{low:,} to {high:,}" if high else _choice(CHOICES.get(name, ()))
-        default = _shown(getattr(Settings(), name))
+        default = _shown(getattr(Settings().wire(), name))
         lines.append(f"| `{name}` | {default} | {values} | {unit_of(name)} | {meaning} |")
     for field, meaning in _fields(_node(group_config.GroupConfig)):
         if (name := ast.unparse(field.target)) in group_config.OPTIONS:

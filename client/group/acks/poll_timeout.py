@@ -17,6 +17,7 @@ When a record times out, the batch is *stuck* until the next sign of progress. I
 
 import enum
 from collections.abc import Callable
+from typing import Any
 
 NEVER_MS = 2**62
 """The timeout start of a poll batch that is still being built."""
@@ -46,6 +47,7 @@ class PollBatch:
         "is_single",
         "is_stuck",
         "reached",
+        "records",
         "runner",
         "since_ms",
     )
@@ -57,6 +59,8 @@ class PollBatch:
         """Whether `poll` has returned the batch. Another thread may commit while it is built."""
         self.runner: Callable[[], object] = _nobody
         """A weak reference to the thread or task that polled."""
+        self.records: Callable[[], Any] = _nobody
+        """A weak reference to the `PolledRecords`, if the group keeps order."""
         self.is_single = False
         """Whether the batch has exactly one record."""
         self.has_gaps = False

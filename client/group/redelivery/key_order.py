@@ -4,22 +4,35 @@ A key has a queue only after one of its records has failed. The head of the queu
 waiting for its retry. Later records wait for it, whether they have also failed or have never been
 delivered. Older records that have not failed pass it, and are not queued.
 
-No record is delivered while an older record with the same key has failed and is unfinished. A
-queued record is released exactly once: when it becomes the head, or with a long run of records that
-have not failed, which return to first delivery together. Only a batch handler gets a key's due
-retries together with their head. Guarded by the consumer's lock.
+No record is delivered while an older record with the same key has failed and is unfinished. Once
+the head is a record that has not failed, the queue drains in one of two ways:
+
+- A *window* of such records is read by the range reader. They stay in the queue until they are
+  finished, so a further failure costs only that window, and the rest is not read again.
+- When the windows have got far enough to pay for it, the rest of the queue *dissolves*: its records
+  return to first delivery, which is much faster.
+
+Only a batch handler gets a key's due retries together with their head. Guarded by the consumer's
+lock.
 """
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator
-from itertools import takewhile
+from dataclasses import dataclass
+from itertools import islice, takewhile
 from operator import attrgetter
 from typing import NamedTuple
 
+from ringlog.client.group.offset_ranges import holds
 from ringlog.client.protocol.groups import Retry
 from ringlog.client.record import Record
 
-LONG_QUEUE = 4
+MIN_WINDOW = 16
+FIRST_WINDOW = 32
+MAX_WINDOW_RANGES = 256
+"""Each range becomes a block, and finding a record takes a search of the blocks."""
+DISSOLVE_AFTER = 8
+"""A queue dissolves when one part in so many of its length has passed without a failure."""
 RECORDS_PER_TICK = 10_000
 """The number of records that can be read and skipped within one acknowledgement interval."""
 
@@ -46,8 +59,8 @@ class Redelivery(NamedTuple):
 
 
 def is_worth_rewinding(queue: list[int], position: int) -> bool:
-    """Return True if rewinding to a queue's first offset beats releasing one record per tick."""
-    return len(queue) >= LONG_QUEUE and position - queue[0] <= len(queue) * RECORDS_PER_TICK
+    """Return True if rewinding to a queue's first offset costs little for each of its records."""
+    return position - queue[0] <= len(queue) * RECORDS_PER_TICK
 
 
 def within(dues: Iterable[Redelivery], offsets: range) -> list[Redelivery]:
@@ -56,16 +69,32 @@ def within(dues: Iterable[Redelivery], offsets: range) -> list[Redelivery]:
     return [one._replace(start=start, end=end) for one, start, end in cut if start < end]
 
 
+@dataclass(slots=True)
+class _Progress:
+    """How the records of a queue have fared."""
+
+    passed: int = 0
+    """How many have finished since the latest failure."""
+    window: int = FIRST_WINDOW
+    """The least size of the next window: the distance between the last two failures."""
+    window_end: int = 0
+    """No queued record below this offset has failed."""
+    given_up: int = 0
+    """How many in a row have used all their attempts."""
+
+
 class KeyQueues:
     """The queues of one partition, indexed by the raw bytes of the record key."""
 
-    def __init__(self) -> None:
+    def __init__(self, key_at: dict[int, object] | None = None) -> None:
+        """`key_at` is where the partition's deliveries note the keys of records that fail."""
         self.waiting = 0
         """The number of queued records, not counting the heads."""
         self.dissolved: dict[int, object] = {}
         """The keys of records that have returned from a queue to first delivery, by offset."""
-        self._key_at: dict[int, object] = {}
-        """The keys of in-flight and queued records, by offset."""
+        self._key_at = {} if key_at is None else key_at
+        """The keys of failed and queued records, by offset."""
+        self._progress: dict[object, _Progress] = {}
         self._queues: dict[object, list[Redelivery]] = {}
 
     def __bool__(self) -> bool:
@@ -80,12 +109,45 @@ class KeyQueues:
         """Iterate over the queued records that are not at the head of their queue."""
         return (one for queue in self._queues.values() for one in queue[1:])
 
-    def behind(self, head: int) -> list[Redelivery]:
-        """Return the records that wait for the head at this offset, in order."""
-        return self._queues.get(self._key_at.get(head), [])[1:]
+    def behind(self, head: int) -> Iterator[Redelivery]:
+        """Iterate over the records that wait for the head at this offset, in order."""
+        return islice(self._queues.get(self._key_at.get(head), []), 1, None)
+
+    def open_window(self, head: int, is_ready: Callable[[Redelivery], bool]) -> list[Redelivery]:
+        """Return the ranges that may follow a head, if none of them has failed."""
+        if (progress := self._progress.get(self._key_at.get(head))) is None:
+            return []
+        ranges: list[Redelivery] = []
+        for one in islice(self.behind(head), _window_size(progress) - 1):
+            if len(ranges) == MAX_WINDOW_RANGES or not (one.is_new and is_ready(one)):
+                break
+            if ranges and ranges[-1].end == one.start:
+                ranges[-1] = Redelivery(ranges[-1].start, one.end, 1)
+            else:
+                ranges.append(one)
+        progress.window_end = ranges[-1].end if ranges else 0
+        return ranges
+
+    def is_in_window(self, offset: int) -> bool:
+        """Return True for a queued record that has been released, and waits for no failed one."""
+        progress = self._progress.get(self._key_at.get(offset))
+        return progress is not None and offset < progress.window_end
+
+    def has_outgrown_windows(self, head: int) -> bool:
+        """Return True if the queue with this head should dissolve."""
+        key = self._key_at.get(head)
+        if (progress := self._progress.get(key)) is None or progress.passed < MIN_WINDOW:
+            return False
+        length = len(self._queues[key])
+        window = min(_window_size(progress), MAX_WINDOW_RANGES)
+        return window < length <= DISSOLVE_AFTER * progress.passed
+
+    def given_up(self, key: object) -> int:
+        """Return how many records in a row of this key's queue have used all their attempts."""
+        return self._progress[key].given_up if key in self._progress else 0
 
     def note_keys(self, records: Iterable[Record]) -> None:
-        """Remember the keys of delivered records, in case they fail."""
+        """Remember the keys of records that have failed under an earlier owner."""
         self._key_at.update((one.offset, one.key) for one in records if one.key is not None)
 
     def admit(self, records: Iterable[Record]) -> list[Record]:
@@ -109,10 +171,15 @@ class KeyQueues:
         """Queue the failed offsets [start, end). Return True if any was not queued before."""
         is_new = False
         for offset in range(start, end):
-            key = self._key_at.get(offset)
-            if key is not None and self._index(key, offset) is None:
+            if (key := self._key_at.get(offset)) is None:
+                continue
+            if self._index(key, offset) is None:
                 is_new = True
                 self._enqueue(key, Redelivery(offset, offset + 1, 1))
+            progress = self._progress[key]
+            if progress.passed:
+                progress.window = max(MIN_WINDOW, progress.passed + 1)
+            progress.passed = progress.window_end = 0
         return is_new
 
     def add_redelivery(self, due: Redelivery) -> Iterator[Redelivery]:
@@ -137,13 +204,22 @@ class KeyQueues:
         key = self._key_at.get(offset)
         return key is None or key not in self._queues or self._queues[key][0].start == offset
 
-    def must_wait(self, offset: int) -> bool:
-        """Return True if the record must wait for an older failed record with the same key."""
-        queue = self._queues.get(self._key_at.get(offset))
-        return queue is not None and queue[0].start < offset
+    def must_wait(self, offset: int, key: object = None) -> bool:
+        """Return True if the record must wait for an older failed record with the same key.
 
-    def finish(self, flat: Iterable[int]) -> list[Redelivery]:
-        """Remove the finished flat ranges, and return the records that became queue heads."""
+        `key` is needed unless the record has failed or is queued.
+        """
+        key = self._key_at.get(offset) if key is None else key
+        queue = self._queues.get(key)
+        if queue is None or offset <= queue[0].start:
+            return False
+        return offset >= self._progress[key].window_end
+
+    def finish(self, flat: Iterable[int], given_up: list[int] | None = None) -> list[Redelivery]:
+        """Remove the finished flat ranges, and return the records that became queue heads.
+
+        `given_up` has those of the ranges that were not acked.
+        """
         if not self._key_at:
             return []
         edges = iter(flat)
@@ -156,6 +232,12 @@ class KeyQueues:
                 key = self._key_at.pop(offset, None)
                 place = None if key is None else self._index(key, offset)
                 if place is not None:
+                    progress = self._progress[key]
+                    progress.passed += 1
+                    if not (given_up and holds(given_up, offset)):
+                        progress.given_up = 0
+                    elif self._queues[key][place].attempt > 1:
+                        progress.given_up += 1
                     self._remove(key, place)
                     if place == 0:
                         moved[key] = None
@@ -165,7 +247,9 @@ class KeyQueues:
         """Remove the queued records outside `offsets`, and return the head of each queue."""
         queues = ((key, within(queue, offsets)) for key, queue in self._queues.items())
         self._queues = {key: queue for key, queue in queues if queue}
-        self._key_at = {at: key for at, key in self._key_at.items() if at >= offsets.start}
+        self._progress = {key: self._progress[key] for key in self._queues}
+        for at in [at for at in self._key_at if at < offsets.start]:
+            del self._key_at[at]
         self.waiting = sum(len(queue) - 1 for queue in self._queues.values())
         return self.heads()
 
@@ -205,13 +289,22 @@ class KeyQueues:
         if queue:
             self.waiting -= 1
         else:
-            del self._queues[key]
+            del self._queues[key], self._progress[key]
 
     def _enqueue(self, key: object, due: Redelivery) -> None:
-        queue = self._queues.setdefault(key, [])
+        if (queue := self._queues.get(key)) is None:
+            queue = self._queues[key] = []
+            self._progress[key] = _Progress()
+        if not due.is_new:
+            self._progress[key].window_end = 0
         place = bisect_left(queue, due.start, key=_start)
         if place < len(queue) and queue[place].start == due.start:
             queue[place] = due
             return
         self.waiting += bool(queue)
         queue.insert(place, due)
+
+
+def _window_size(progress: _Progress) -> int:
+    """While every record of a key fails, a window would only be taken back."""
+    return 1 if progress.given_up > 1 else max(progress.window, 2 * progress.passed)

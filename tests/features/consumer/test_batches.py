@@ -200,7 +200,7 @@ def test_an_outage_of_no_known_kind_pauses_after_one_search(broker, caplog):
 
     table = Table(check)
     fill(broker, 300)
-    work_off(broker, table, 128, max_attempts=4)
+    work_off(broker, table, 128, max_attempts=4, retry_order="continue")
     assert sorted(table.rows) == list(range(300))
     assert caplog.text.count("has paused") == 1
 

@@ -25,7 +25,7 @@ from tests.fixtures.waiting import until
 
 BUSY = b"importer"
 KINDS = {
-    "continue": {},
+    "continue": {"retry_order": "continue"},
     "key": {"retry_order": "key"},
     "block": {"retry_order": "block"},
     "shared": {"group_mode": "shared"},

@@ -19,6 +19,8 @@ RUN = 3_000
 GOOD = 100
 DEAD_HOST = always(range(RUN), ConnectionError)
 GATE_FORMS = {("run", "ordered"), ("batches", "ordered"), ("worker", "shared")}
+NO_ORDER = {"retry_order": "continue"}
+"""Under key order, healthy keys pass a run with one key without any probe."""
 
 
 class UntilGoodPass(World):
@@ -81,7 +83,7 @@ def test_a_backlog_keeps_its_order_through_renewed_pauses(form):
 
 
 def test_a_far_probe_that_outlasts_the_pause_blames_no_record():
-    settings = {"default_pause_ms": 14_000}
+    settings = NO_ORDER | {"default_pause_ms": 14_000}
     scenario = behind_a_run(good=2, success_s=3, settings=settings, patience_s=50)
     pauses = set()
 
@@ -168,7 +170,7 @@ def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, err
     delivered = []
     hosts = [b"%d" % one for one in range(GOOD)]
     settings = settings | {"bootstrap_servers": broker.address, "group_id": GROUP}
-    settings |= {"max_attempts": 2, "retry_backoff_ms": 60}
+    settings |= NO_ORDER | {"max_attempts": 2, "retry_backoff_ms": 60}
     with Admin(broker.address) as admin:
         admin.create_topic("t")
         with BatchProducer(broker.address) as producer:

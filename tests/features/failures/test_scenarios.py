@@ -1,7 +1,11 @@
-"""One table of failures, run through every form of handler in both group modes."""
+"""One table of failures, run through every form of handler in both group modes.
+
+A row that names no `retry_order` has `continue`. `outcomes.csv` has such failures with key order.
+"""
 
 import urllib.error
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import httpx
@@ -311,7 +315,8 @@ def test_scenario(name, form, mode, caplog):
     is_batch = "batches" in form
     with virtual_loop(row.scenario.partitions) as loop:
         loop.delays_ms = (5,)
-        world = World(loop, row.scenario).run(form, mode)
+        settings = {"retry_order": "continue"} | row.scenario.settings
+        world = World(loop, replace(row.scenario, settings=settings)).run(form, mode)
     assert world.dead == list(row.dead)
     assert sorted(world.stored + world.dead) == list(range(row.scenario.count))
     assert world.changed_inputs == 0

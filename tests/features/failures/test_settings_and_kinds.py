@@ -124,7 +124,7 @@ def test_calls_that_wait_for_a_lock_keep_their_order_in_a_pause(locked_s):
             self._store([record], is_batch=False)
 
     with virtual_loop(1) as loop:
-        scenario = Scenario(12, down(locked_s, Declined), keys=1)
+        scenario = Scenario(12, down(locked_s, Declined), 1, settings={"retry_order": "continue"})
         assert Locked(loop, scenario).run("async run", "ordered").stored == list(range(12))
 
 

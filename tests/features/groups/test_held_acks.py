@@ -20,8 +20,10 @@ from ringlog.client import (
     Consumer,
     DeliveryFailed,
     RinglogError,
+    TooManyDeadLetters,
 )
 from ringlog.client.group.acks import held_acks
+from ringlog.client.group.failures import causes
 from ringlog.idempotency import MemoryStore, idempotent
 from ringlog.tools.launch.broker_process import BrokerProcess
 from tests.fixtures.broker import InProcessBroker
@@ -117,6 +119,21 @@ def test_an_async_idempotent_handler_commits_its_id_after_its_sends(broker, admi
 
     asyncio.run(main())
     assert_outcome(broker, admin)
+
+
+def test_refused_sends_are_judged_as_the_handlers_errors_and_not_as_nacks(
+    broker, admin, producer, monkeypatch, caplog
+):
+    # As an error of no known kind, which starts a pause only if a handler has raised it.
+    monkeypatch.setattr(causes, "_DATA_ERRORS", ())
+
+    def forward(_record):
+        producer.send("out", "0", timestamp_ms=YEAR_2200_MS)
+
+    with Consumer("in", **settings_of(broker, max_attempts=1, max_pause_ms=1)) as consumer:
+        with pytest.raises(TooManyDeadLetters):
+            consumer.run(forward, until_end=True)
+        assert "consecutive failures" in caplog.text
 
 
 def test_a_failure_that_the_handler_has_seen_is_its_own_decision(broker, admin, producer):

@@ -30,6 +30,7 @@ def test_piped_output_json_and_exit_codes_are_unchanged(shop, broker, piped):
     pinned = PINNED.read_text(encoding="utf-8")
     commands = re.findall(r"^\$ (.*)$", pinned, re.MULTILINE)
     assert len(commands) > 25
+    shop.alter_group("billing", retry_order="continue")  # the default of that release
     assert transcript(piped, broker.address, commands) == pinned
 
 

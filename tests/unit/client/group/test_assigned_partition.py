@@ -179,7 +179,7 @@ def test_only_block_order_waits_for_a_failed_record(order: str) -> None:
     assert not assigned.redeliveries.is_blocked
 
 
-def test_key_order_releases_later_records_one_by_one() -> None:
+def test_key_order_releases_later_records_together_after_the_retry() -> None:
     assigned = assigned_partition(order="key")
     keys = [b"a", b"b", b"a", b"b", b"a", None]
     rows = [record(offset, key) for offset, key in enumerate(keys)]
@@ -190,24 +190,17 @@ def test_key_order_releases_later_records_one_by_one() -> None:
     assigned.outbox.request(send_all=True)
     stored(assigned, 0, Retry(0, 1, 2, 0))
     assert assigned.redeliveries.take_due(1_000) == [Redelivery(0, 1, 2, 1_000)]
-    order = [0]
     rows[0] = record(0, b"a", attempt=2)
-    assigned._in_flight.add_records(
-        assigned.deliveries, [rows[0]], attempt=2, from_range_reader=True
-    )
-    for _ in range(3):
-        assigned._in_flight.ack(rows[order[-1]])
+    for attempt, delivered, due in ((2, [0], [2, 4]), (1, [2, 4], [])):
+        own = [rows[at] for at in delivered]
+        in_flight = assigned._in_flight
+        in_flight.add_records(assigned.deliveries, own, attempt=attempt, from_range_reader=True)
+        assert assigned.redeliveries.take_due(1_000) == []
+        assert all(map(in_flight.ack, own))
         assigned.deliveries.collect()
         assigned.outbox.request(send_all=True)
         stored(assigned)
-        due = assigned.redeliveries.take_due(1_000)
-        if due:
-            assert [one.attempt for one in due] == [1]
-            order.append(due[0].start)
-            assigned._in_flight.add_records(
-                assigned.deliveries, [rows[due[0].start]], from_range_reader=True
-            )
-    assert order == [0, 2, 4]
+        assert assigned.redeliveries.take_due(1_000) == [Redelivery(at, at + 1, 1) for at in due]
     assert offsets(assigned.choose([record(6, b"a")])) == (1, [6])
 
 
@@ -222,7 +215,8 @@ def test_dead_lettered_or_dropped_record_unblocks_its_key(comes_again: bool) -> 
     assert passing(assigned, rows[2:]) == (2, [])
     assigned.outbox.request(send_all=True)
     stored(assigned, 1, *([Retry(1, 2, 2, 0)] if comes_again else []))
-    assert [one.start for one in assigned.redeliveries.take_due(1_000)] == [1 if comes_again else 2]
+    due = assigned.redeliveries.take_due(1_000)
+    assert [one.start for one in due] == ([1] if comes_again else [2, 3])
 
 
 @pytest.mark.parametrize("steps", [[(0, 1)], [(0,), (1,)], [(1,), (0,)]], ids=str)
@@ -288,7 +282,7 @@ def test_failed_record_deleted_by_retention_unblocks_its_key() -> None:
     assert assigned.redeliveries.take_due(1_000)
     assigned.range_reader.deleted = [0, 1]
     assigned.redeliveries.release_deleted()
-    assert assigned.redeliveries.take_due(1_000) == [Redelivery(1, 2, 1, 0)]
+    assert assigned.redeliveries.take_due(1_000) == [Redelivery(1, 2, 1), Redelivery(2, 3, 1)]
     assert assigned.range_reader.deleted == []
 
 

@@ -27,14 +27,14 @@ def dead_lettering_first() -> AssignedPartition:
     return assigned
 
 
-def test_long_key_queue_is_delivered_at_once_when_its_failed_record_finishes() -> None:
+def test_short_key_queue_is_delivered_at_once_when_its_failed_record_finishes() -> None:
     assigned = dead_lettering_first()
     rows = [record(at, b"a" if at % 2 else b"b") for at in range(1, 9)]
     assert passing(assigned, rows) == (8, [2, 4, 6, 8])
     assert assigned.dissolve_ready_queues() is None
     stored(assigned, 1)
-    assert assigned.dissolve_ready_queues() == 1
-    assert passing(assigned, rows) == (8, [1, 3, 5, 7])
+    assert assigned.dissolve_ready_queues() is None, "a window needs no rewind"
+    assert [one.start for one in assigned.redeliveries.take_due(1_000)] == [1, 3, 5, 7]
     assert assigned.redeliveries.take_due(1_000) == []
 
 

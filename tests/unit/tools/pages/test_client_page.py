@@ -79,7 +79,7 @@ def test_every_group_setting_has_values_and_a_description() -> None:
     for name in (*GroupSettings.__struct_fields__, "ack_policy"):
         row = re.search(rf"^\| `{name}` \| (\S+) \| (.*) \|.*\| (.+\.) \|$", table, re.MULTILINE)
         assert row is not None, name
-    assert "| `retry_order` | `'continue'` | `continue`, `key`, `block` |" in table
+    assert "| `retry_order` | `'key'` | `continue`, `key`, `block` |" in table
     assert "| `max_attempts` | 4 | 1 to 1,000 |" in table
 
 

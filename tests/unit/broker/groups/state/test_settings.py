@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import msgspec
 import pytest
 
 from ringlog.broker.groups.state.settings import (
@@ -17,8 +18,41 @@ from ringlog.client.protocol.groups import GroupSettings
 def test_wire_form_sets_every_field() -> None:
     wire = Settings(max_attempts=7).wire()
     assert None not in [getattr(wire, name) for name in wire.__struct_fields__]
-    assert (*wire.__struct_fields__, "share_from_start") == Settings.__struct_fields__
+    only_stored = ("share_from_start", "has_chosen_order")
+    assert (*wire.__struct_fields__, *only_stored) == Settings.__struct_fields__
     assert wire.max_attempts == 7
+
+
+@pytest.mark.parametrize(
+    ("named", "order"),
+    [
+        ({}, "key"),
+        ({"group_mode": "exclusive"}, "key"),
+        ({"group_mode": "shared"}, "continue"),
+        ({"retry_order": "continue"}, "continue"),
+        ({"retry_order": "block"}, "block"),
+    ],
+)
+def test_the_order_in_effect(named: dict[str, Any], order: str) -> None:
+    settings = altered(Settings(), GroupSettings(**named))
+    assert altered(settings, GroupSettings(max_attempts=2)).wire().retry_order == order
+
+
+def test_a_group_that_an_earlier_release_stored_gets_key_order() -> None:
+    stored = [
+        "ordered",
+        "sticky",
+        4,
+        500,
+        30_000,
+        "continue",
+        30_000,
+        300_000,
+        10_000,
+        "auto",
+        False,
+    ]
+    assert msgspec.convert(stored, Settings).wire().retry_order == "key"
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,118 @@
+"""A key keeps its order by default, and bad records do not make that expensive."""
+
+import copy
+
+import pytest
+
+from ringlog.client import BatchProducer, Consumer
+from ringlog.client.errors import GroupSettingsDiffer
+from tests.features.failures.test_long_outages import outcome
+from tests.features.failures.test_scenarios import Declined, always
+from tests.features.failures.variants import BOTH_FORMS
+from tests.features.failures.world import Scenario
+from tests.fixtures.clients import make_topic
+from tests.fixtures.consumer_group import GROUP, TOPIC, member
+from tests.fixtures.waiting import until
+
+
+def send(broker, keys, value=b""):
+    make_topic(broker.address, TOPIC)
+    with BatchProducer(broker.address) as producer:
+        producer.send_many(TOPIC, [value] * len(keys), keys)
+
+
+def test_the_manuals_poll_loop_keeps_the_order_and_repeats_nothing(broker):
+    send(broker, [b"a", b"b"] * 5)
+    done = []
+    with member(broker.address) as consumer:
+
+        def poll_once():
+            for record in consumer.poll(timeout=0.1):
+                if (record.offset, record.attempt) == (2, 1):
+                    consumer.nack(record, reason=ValueError())
+                else:
+                    done.append(record.offset)
+                    assert consumer.ack(record)
+            return len(done) >= 10
+
+        until(poll_once)
+    assert done == [0, 1, 3, 5, 7, 9, 2, 4, 6, 8]
+
+
+def test_a_polled_list_stays_paired_with_its_results(broker):
+    send(broker, [b"a", b"a", b"b"])
+    with member(broker.address) as consumer:
+        records = until(lambda: consumer.poll(timeout=0.1))
+        results = [record.offset for record in records]
+        for record, result in zip(records, results, strict=True):
+            assert record.offset == result
+            consumer.nack(record)
+        assert type(copy.copy(records)) is list
+
+
+def test_a_member_can_choose_continue_where_nobody_has_chosen(broker):
+    make_topic(broker.address, TOPIC)
+    with member(broker.address) as first:
+        assert first.group_settings()["retry_order"] == "key"
+        member(broker.address, retry_order="key").close()
+        member(broker.address, retry_order="continue").close()
+        until(lambda: first.group_settings()["retry_order"] == "continue")
+        with pytest.raises(GroupSettingsDiffer):
+            member(broker.address, retry_order="key")
+
+
+@BOTH_FORMS
+def test_scattered_bad_records_do_not_make_their_key_crawl(form):
+    bad = range(5, 600, 12)
+    world = outcome(Scenario(600, always(bad, ValueError), keys=1, patience_s=70), form)
+    assert (world.dead, world.out_of_order) == (list(bad), [])
+    assert "batches" in form or world.failures == dict.fromkeys(bad, 4)
+
+
+def test_a_backoff_that_the_program_has_set_holds():
+    scenario = Scenario(20, always(range(20), ValueError), 1, settings={"retry_backoff_ms": 400})
+    assert outcome(scenario, "async run").ended_s > 20 * 2.2
+
+
+def test_a_retry_that_succeeds_brings_the_backoff_back():
+    times_s = []
+
+    def error(number, now_s):
+        if number == 13:
+            times_s.append(now_s)
+        calls.append(number)
+        return None if number == 12 and calls.count(12) > 1 else ValueError()
+
+    calls = []
+    outcome(Scenario(14, error, keys=1), "async run")
+    assert times_s[-1] - times_s[0] > 2.5
+
+
+@pytest.mark.parametrize(("error", "bad", "seconds"), [(Declined, 60, 70), (TimeoutError, 5, 330)])
+def test_a_key_that_always_fails_drains(error, bad, seconds):
+    """Each record would otherwise take 3.5 s, or five minutes."""
+
+    def sent_at_s(number):
+        return max(0, number - bad) * seconds / 200
+
+    fields = {"first_key_count": bad, "sent_at_s": sent_at_s, "patience_s": seconds + 15}
+    settings = {"pause_after_failures": 1_000}
+    scenario = Scenario(bad + 200, always(range(bad), error), 10, settings=settings, **fields)
+    assert outcome(scenario, "async run").dead == list(range(bad))
+
+
+def test_failures_do_not_download_the_backlog_again(broker):
+    count = 6_000
+    send(broker, [b"account"] * count, bytes(500))
+    done = []
+
+    def book(record):
+        if record.offset % 25 == 10 and record.offset < 500 and record.attempt == 1:
+            raise ValueError
+        done.append(record.offset)
+
+    settings = {"group_id": GROUP, "retry_backoff_ms": 20}
+    with Consumer(TOPIC, bootstrap_servers=broker.address, **settings) as consumer:
+        consumer.run(book, until_end=True)
+        assert consumer.metrics().records_fetched < 5 * count
+    assert done == list(range(count))
