@@ -97,8 +97,11 @@ def check_text(name: str, value: object, hint: str = "") -> str:
 
 
 def as_int(value: object) -> object:
-    """Convert an integer-like value, such as numpy's, to `int`. Return others unchanged."""
-    if value is None or isinstance(value, int):
+    """Convert an integer-like value, such as numpy's, to `int`. Return others unchanged.
+
+    A subclass of `int` is converted too, because `in` searches a range for it number by number.
+    """
+    if value is None or isinstance(value, bool):
         return value
     try:
         return operator.index(value)  # type: ignore[arg-type]  # TypeError is handled below
