@@ -7,6 +7,7 @@ from ringlog.registry.errors import FeatureRefused, RegistryRefused
 from ringlog.registry.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL, REGISTERED_VERSION
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.local_cache import RegistryCache
+from ringlog.tools.simulator.disk.files import SimulatedDisk
 from tests.fixtures.clusters import LONG_SESSION, cluster_of
 from tests.fixtures.registries import CLUSTER, Registries, controller_of, create, topic
 from tests.fixtures.waiting import until
@@ -43,12 +44,33 @@ def test_a_new_cluster_has_the_highest_level(world):
 def test_the_first_start_waits_for_older_brokers_to_stop(world, client):
     older = world.open(2, software_version="0.10.0+level10")
     store_level(client, 1)
-    with pytest.raises(RegistryRefused, match=r"cannot start .* 0\.10\.0: 2"):
+    with pytest.raises(RegistryRefused, match=r"cannot start .* 0\.10\.0: 2") as refused:
         world.open(1)
+    assert "killed counts until its ZooKeeper session expires" in refused.value.hint
     assert stored_level(client) == 1
     older.close()
     world.open(1)
     assert stored_level(client) == OLDEST_PEER_LEVEL
+
+
+@pytest.mark.parametrize("level", [1, OLDEST_PEER_LEVEL])
+def test_a_full_disk_does_not_prevent_the_first_start(world, client, level):
+    disk = SimulatedDisk()
+    world.directories[1] = disk.directory()
+    disk.directory().create()
+    store_level(client, OLDEST_PEER_LEVEL)
+    world.open(1, software_version=LAST_RELEASE).close()
+    cache = RegistryCache(disk.directory())
+    cache.save(msgspec.structs.replace(cache.load(CLUSTER), feature_level=level))
+    store_level(client, level)
+
+    disk.capacity_bytes = 0
+    upgraded = world.open(1, software_version=REGISTERED_VERSION)
+    assert upgraded.membership().connected
+    assert stored_level(client) == OLDEST_PEER_LEVEL
+
+    disk.capacity_bytes = 1 << 20
+    until(lambda: cache.load(CLUSTER).brokers[0].software_version == REGISTERED_VERSION)
 
 
 def test_the_highest_level_waits_for_the_last_replica_holder(world, client):
