@@ -149,7 +149,7 @@ def _application(pages: LoginPages) -> Starlette:
     def visit_of(request: Request, session: Session, form: dict[str, str]) -> Visit:
         query = dict(request.query_params)
         segments = {name: unquote(text) for name, text in request.path_params.items()}
-        return Visit(session, request.url.path, query, {**query, **form, **segments})
+        return Visit(session, request.url.path, query, {**query, **form, **segments}, form)
 
     def route(path: str, view: View, action: Action | None) -> Route:
         async def endpoint(request: Request) -> Response:

@@ -13,14 +13,16 @@ from ringlog.client import Consumer, DeadlineExceeded, Record, TopicPartition
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.topic_info import PartitionInfo
-from ringlog.services.console.payloads import Payload, one_line, payload
+from ringlog.services.console.payloads import Payload, contains, one_line, payload
 
 PAGE_RECORDS = 25
 PREVIEW_LENGTH = 2048
 SEARCH_S = 3.0
-"""A search for a key stops after this time, and can be continued from its cursor."""
+"""A page with a filter stops after this time, and can be continued from its cursor."""
 _MAX_CHUNK_RECORDS = 4096
 _MAX_CHUNK_BYTES = 4 << 20
+_MAX_MERGED_BYTES = 256 << 20
+"""The chunks of all partitions together."""
 _READ_TIMEOUT_S = 15
 
 
@@ -46,6 +48,25 @@ class RecordPage(NamedTuple):
     cursor: dict[int, int] | None
 
 
+class Filter(NamedTuple):
+    """Which records are selected. Pages, searches and downloads share this test."""
+
+    key: bytes = b""
+    text: str = ""
+    """Case-folded."""
+    since_ms: int | None = None
+
+    def accepts(self, stored: Record, shown: Record) -> bool:
+        """Test a record, given as it is stored and as it is decoded for display."""
+        return (
+            (not self.key or self.key in {stored.key, shown.key})
+            and (self.since_ms is None or stored.timestamp >= self.since_ms)
+            and (
+                not self.text or contains(shown.key, self.text) or contains(shown.value, self.text)
+            )
+        )
+
+
 def preview(record: Record) -> Preview:
     """Shorten a record for display in a list."""
     return Preview(
@@ -67,23 +88,24 @@ def read_page(
     partitions: Sequence[PartitionInfo],
     cursor: Mapping[int, int],
     *,
-    key: bytes | None,
+    wanted: Filter,
     backwards: bool,
     readable: Callable[[Record], Record],
 ) -> RecordPage:
-    """Read the records after `cursor`, or before it if `backwards`, that have `key` if given."""
+    """Read the records after `cursor`, or before it if `backwards`, that `wanted` accepts."""
     positions = dict(cursor)
     found: list[Preview] = []
     examined, until_s = 0, time.monotonic() + SEARCH_S
-    records = merged(consumer, topic, partitions, cursor, is_search=bool(key), backwards=backwards)
+    is_search = bool(wanted.key)
+    records = merged(consumer, topic, partitions, cursor, is_search=is_search, backwards=backwards)
     for record in records:
-        is_late = key is not None and examined and time.monotonic() > until_s
+        is_late = wanted != Filter() and examined and time.monotonic() > until_s
         if len(found) == PAGE_RECORDS or is_late:
             return RecordPage(found, examined, positions)
         examined += 1
         positions[record.partition] = record.offset + (not backwards)
         shown = readable(record)
-        if key is None or key in {record.key, shown.key}:
+        if wanted.accepts(record, shown):
             found.append(preview(shown))
     return RecordPage(found, examined, None)
 
@@ -100,8 +122,17 @@ def merged(
     """Return the records before or after `cursor`, ordered by their timestamps."""
     first_chunk = _MAX_CHUNK_RECORDS if is_search else PAGE_RECORDS * 2
     first_chunk = first_chunk // max(1, len(partitions)) + 1
+    most_bytes = min(_MAX_CHUNK_BYTES, _MAX_MERGED_BYTES // max(1, len(partitions)))
     streams = [
-        _scan(consumer, topic, row, cursor[row.partition], first_chunk, backwards=backwards)
+        _scan(
+            consumer,
+            topic,
+            row,
+            cursor[row.partition],
+            first_chunk,
+            backwards=backwards,
+            most_bytes=most_bytes,
+        )
         for row in partitions
     ]
     return iter(heapq.merge(*streams, key=lambda one: one.timestamp, reverse=backwards))
@@ -112,7 +143,7 @@ def read_range(
 ) -> list[Record]:
     """Return the first `most` records of one partition with start <= offset < end.
 
-    There are fewer if their decoded size exceeds `_MAX_CHUNK_BYTES`.
+    There are fewer if their decoded size, without the largest, exceeds `_MAX_CHUNK_BYTES`.
     """
     consumer.assign([where])
     consumer.seek(where, start)
@@ -133,11 +164,20 @@ def read_range(
 
 
 def _is_full(records: list[Record]) -> bool:
-    return len(records) > 1 and sum(map(stored_bytes, records)) > _MAX_CHUNK_BYTES
+    """The largest record does not count, so that it alone makes no chunk be read again."""
+    sizes = [stored_bytes(record) for record in records]
+    return sum(sizes) - max(sizes, default=0) > _MAX_CHUNK_BYTES
 
 
 def _scan(
-    consumer: Consumer, topic: str, row: PartitionInfo, at: int, chunk: int, *, backwards: bool
+    consumer: Consumer,
+    topic: str,
+    row: PartitionInfo,
+    at: int,
+    chunk: int,
+    *,
+    backwards: bool,
+    most_bytes: int = _MAX_CHUNK_BYTES,
 ) -> Iterator[Record]:
     """Yield a partition's records from offset `at`, as far as the bounds in `row`."""
     first, last = row.log_start, row.high_watermark
@@ -145,13 +185,13 @@ def _scan(
     record_bytes = 1 + max(row.size_bytes, row.remote_bytes) // max(1, last - first)
     where, stride = TopicPartition(topic, row.partition), 1
     while at != (first if backwards else last):
-        chunk = max(1, min(chunk, _MAX_CHUNK_RECORDS, _MAX_CHUNK_BYTES // record_bytes))
+        chunk = max(1, min(chunk, _MAX_CHUNK_RECORDS, most_bytes // record_bytes))
         if backwards:
             # In a compacted log, `stride` estimates the number of offsets for each record.
             start = max(first, at - chunk * stride)
             records = read_range(consumer, where, start, at, chunk + 1)
             if _is_full(records):
-                record_bytes = max(2 * record_bytes, _MAX_CHUNK_BYTES // (len(records) // 2))
+                chunk = len(records) // 2
                 stride = 1
                 continue
             if len(records) > chunk:
@@ -163,4 +203,6 @@ def _scan(
             records = read_range(consumer, where, at, last, chunk)
             yield from records
             at = records[-1].offset + 1 if len(records) == chunk or _is_full(records) else last
+        if records:  # the next records are most likely to resemble these
+            record_bytes = 1 + sum(map(stored_bytes, records)) // len(records)
         chunk *= 4

@@ -36,6 +36,11 @@ class Clients:
         }
         self.admin = Admin(**self._settings)
 
+    @property
+    def servers(self) -> str:
+        """The addresses at which the clients look for the cluster, if they were given."""
+        return str(self._settings["bootstrap_servers"] or "")
+
     def with_key(self, credentials: Credentials) -> "Clients":
         """Return new clients of the same cluster that act as a user. The caller closes them."""
         servers = self._settings["bootstrap_servers"]

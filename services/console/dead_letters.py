@@ -8,11 +8,11 @@ from collections.abc import Callable
 from msgspec import structs
 from starlette.responses import Response
 
-from ringlog.client import InvalidArgument
+from ringlog.client import InvalidArgument, UnknownTopic
 from ringlog.client.admin.redrive_readers import reader_warnings
 from ringlog.client.group_info import DeadLetter
 from ringlog.services.console.browse import Preview, preview
-from ringlog.services.console.overview import plural
+from ringlog.services.console.findings import plural
 from ringlog.services.console.visit import Outcome, Visit, url, whole_number
 
 MAX_LISTED = 5_000
@@ -53,6 +53,8 @@ def detail(visit: Visit) -> Response:
         total=total,
         listed=len(letters),
         stored_in=stored_in,
+        has_source=_exists(visit, letters[0].topic if letters else topic),
+        is_editable=_is_editable,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
         waiting=Counter(_kind(letter) for letter in letters if not letter.redriven),
         examples={_kind(letter): letter.reason for letter in letters},
@@ -89,6 +91,8 @@ def redrive_form(visit: Visit) -> Response:
         result=result,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
         source=source,
+        # A copy for every group needs the same rights as a corrected record.
+        may_reach_all=not visit.refusal(url("dead-letters", topic, group_id, "resend")),
         previewed=_ends_field(ends),
         others=[name for name in readers if name != group_id],
         kafka_readers=_kafka_readers(visit, source),
@@ -144,10 +148,13 @@ def discard_form(visit: Visit) -> Response:
     group_id = visit.text("group")
     is_selected = _selection(visit)
     ends: dict[str, int] = {}
+    reasons = Counter[str]()
 
     def note(letter: DeadLetter) -> bool:
         ends[_stored_at(letter)] = letter.record.offset + 1
-        return is_selected(letter)
+        if selected := is_selected(letter):
+            reasons[_kind(letter)] += 1
+        return selected
 
     count = visit.admin.discard_dead_letters(topic, group_id, match=note, dry_run=True)
     return visit.render(
@@ -155,6 +162,7 @@ def discard_form(visit: Visit) -> Response:
         title="Discard dead letters",
         effect=f"This gives up on {plural(count, 'dead letter')} of group {group_id} in topic "
         f"{topic}. No redrive will send them. They stay readable until they are purged.",
+        reasons=visit.page(reasons.most_common(), "reasons", 10),
         previewed=_ends_field(ends),
         name=group_id,
         back=url("dead-letters", topic, group_id),
@@ -187,8 +195,7 @@ def resend_form(visit: Visit) -> Response:
     visit.admin.redrive(topic, group_id, match=keep, dry_run=True)
     if not found:
         raise InvalidArgument("this record has no pending dead letter", hint="reload the list")
-    value = (found[0].record.value or b"").decode(errors="replace")
-    if re.search("[\0\r\ufffd]", value):  # a form would change these
+    if not _is_editable(found[0]):
         raise InvalidArgument(
             "this value is binary or has carriage returns, so it cannot be edited here",
             hint="use ringlog dlq resend --value-file",
@@ -197,7 +204,8 @@ def resend_form(visit: Visit) -> Response:
     return visit.render(
         "dead_letter_resend",
         letter=found[0],
-        value=value,
+        letter_id=_letter_id(found[0]),
+        value=(found[0].record.value or b"").decode(),
         back=back,
         kafka_readers=_kafka_readers(visit, found[0].topic),
     )
@@ -209,15 +217,41 @@ def resend(visit: Visit) -> Outcome:
     group_id = visit.text("group")
     if "value" not in visit.fields:
         raise InvalidArgument("nothing was resent", hint="enter the corrected value")
+    only_this_group = visit.text("receivers") == "group"
+    back = url("dead-letters", topic, group_id)
+    if (null_letter := visit.text("null_letter")) and not visit.fields["value"]:
+        result = visit.admin.redrive(
+            topic,
+            group_id,
+            match=lambda letter: _letter_id(letter) == null_letter,
+            only_this_group=only_this_group,
+        )
+        if not result.redriven:
+            why = result.why or result.stopped or "it has no pending dead letter"
+            raise InvalidArgument(f"the record cannot be resent: {why}")
+        return Outcome("Resent the record with its null value.", back)
     visit.admin.resend_dead_letter(
         topic,
         group_id,
         visit.required_number("partition"),
         visit.required_number("offset"),
         visit.fields["value"].replace("\r\n", "\n"),  # browsers send line breaks as CRLF
-        only_this_group=visit.text("receivers") == "group",
+        only_this_group=only_this_group,
     )
-    return Outcome("Resent the corrected record.", url("dead-letters", topic, group_id))
+    return Outcome("Resent the corrected record.", back)
+
+
+def _is_editable(letter: DeadLetter) -> bool:
+    """Return False for a value that a form would change."""
+    return not re.search("[\0\r\ufffd]", (letter.record.value or b"").decode(errors="replace"))
+
+
+def _exists(visit: Visit, topic: str) -> bool:
+    try:
+        visit.admin.describe_topic(topic)
+    except UnknownTopic:
+        return False
+    return True
 
 
 def _kafka_readers(visit: Visit, source: str) -> list[str]:

@@ -16,8 +16,7 @@ from ringlog.client.errors import LeaderNotAvailable
 from ringlog.client.tables.text import RECORD_COLUMNS, CsvLines, record_row, to_json
 from ringlog.client.topic_info import TopicInfo
 from ringlog.services.console import browse
-from ringlog.services.console.records import chosen_partitions, first_offsets
-from ringlog.services.console.search import contains
+from ringlog.services.console.records import chosen_partitions, filter_of, first_offsets
 from ringlog.services.console.topics import described
 from ringlog.services.console.visit import Visit
 
@@ -47,20 +46,14 @@ def records(visit: Visit) -> Response:
 
 
 def _chunks(visit: Visit, topic: TopicInfo, *, is_csv: bool) -> Generator[bytes, None, None]:
-    key = visit.fields.get("key", "").encode()
-    text = visit.fields.get("text", "").casefold()
-    since_ms = visit.time_ms("time") if visit.text("start") == "time" else None
+    wanted = filter_of(visit)
     csv = CsvLines()
     chunk = bytearray(csv.line(RECORD_COLUMNS) if is_csv else b"")
     due_s = time.monotonic() + CHUNK_S
     with visit.clients.consumer(wait_ms=10) as consumer:
         for stored in _read(visit, consumer, topic):
             record = visit.clients.readable(stored)
-            if (
-                (not key or key in {stored.key, record.key})
-                and (not text or contains(record, text))
-                and (since_ms is None or record.timestamp >= since_ms)
-            ):
+            if wanted.accepts(stored, record):
                 row = record_row(record)
                 chunk += csv.line(map(row.get, RECORD_COLUMNS)) if is_csv else to_json(row) + b"\n"
             if len(chunk) >= CHUNK_BYTES or time.monotonic() >= due_s:
@@ -73,7 +66,7 @@ def _chunks(visit: Visit, topic: TopicInfo, *, is_csv: bool) -> Generator[bytes,
 
 
 def _read(visit: Visit, consumer: Consumer, topic: TopicInfo) -> Iterator[Record]:
-    rows = chosen_partitions(visit.text("partitions"), topic, most=len(topic.partitions))
+    rows = chosen_partitions(visit.text("partitions"), topic)
     for row in rows:
         if row.high_watermark < 0:
             cause = f"partition {row.partition} is unavailable"

@@ -7,7 +7,8 @@ from starlette.responses import Response
 from ringlog.client import InvalidArgument, RinglogError
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.group_info import GroupInfo
-from ringlog.services.console.overview import GroupRow, diagnose, plural
+from ringlog.services.console.findings import diagnose, plural
+from ringlog.services.console.overview import GroupRow
 from ringlog.services.console.visit import Outcome, Visit, offsets_text, parse_offsets, url
 
 
@@ -38,10 +39,16 @@ def detail(visit: Visit) -> Response:
     group = visit.session.monitor.latest().groups.get(name)
     if group is None:  # newer than the last sample, or not listed in the overview
         info = visit.admin.describe_group(name)
-        group = GroupRow(info, 0, *diagnose(info))
+        group = GroupRow(info, 0, *diagnose(info, {}))
     rows = sorted(group.info.partitions, key=lambda row: (not row.trouble, row.lag == 0))
     members = visit.page(group.info.members, "members")
-    return visit.render("group", group=group, page=visit.page(rows), members=members)
+    return visit.render(
+        "group",
+        group=group,
+        page=visit.page(rows),
+        members=members,
+        problems=visit.page(group.problems, "problems", 6),
+    )
 
 
 def reset_form(visit: Visit) -> Response:

@@ -67,6 +67,22 @@ def one_line(data: bytes | None) -> str:
     return visible(text[:_LINE_LENGTH]) + "…" * (len(text) > _LINE_LENGTH)
 
 
+def contains(data: bytes | None, wanted: str) -> bool:
+    """Return True if `data` has the case-folded `wanted`, as stored or as `payload` shows it."""
+    stored = (data or b"").decode(errors="replace")
+    text = unescaped(stored)
+    if wanted in stored.casefold() or (text is not stored and wanted in text.casefold()):
+        return True
+    # The page adds only white space and escapes. Formatting is slow, so rule most records out.
+    if " " not in wanted and "\\" not in wanted:
+        return False
+    escaped = visible(text, keep="\n\t") if "\\" in wanted else text
+    if "".join(wanted.split()) not in "".join(escaped.casefold().split()):
+        return False
+    shown = visible(_formatted_json(text) or text, keep="\n\t")
+    return wanted in shown.casefold().replace("\n", " ")  # as a text field pastes line breaks
+
+
 def unescaped(text: str) -> str:
     """Replace the escapes of printable non-ASCII characters, if `text` is JSON."""
     if "\\u" not in text:

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import msgspec
 from starlette.concurrency import run_in_threadpool
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import RedirectResponse, Response, StreamingResponse
 
 from ringlog.client import Consumer, InvalidArgument, RinglogError, TopicPartition
 from ringlog.client.errors import OffsetOutOfRange, UnknownPartition
@@ -24,7 +24,7 @@ from ringlog.services.console.visit import (
 )
 
 MAX_PARTITIONS = 64
-"""The number of partitions that are browsed together."""
+"""The number of partitions that are browsed together. Lookups and searches cover all."""
 _READ_WAIT_MS = 10
 _TAIL_WAIT_S = 0.5
 
@@ -34,7 +34,10 @@ def listing(visit: Visit) -> Response:
     topic = described(visit)
     page, chosen = browse.RecordPage([], 0, None), topic.info.partitions[:0]
     try:
+        wanted = filter_of(visit)
         chosen = chosen_partitions(visit.text("partitions"), topic.info)
+        if not wanted.key:
+            chosen = chosen[:MAX_PARTITIONS]
         readable = [row for row in chosen if row.high_watermark >= 0]
         with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
             page = browse.read_page(
@@ -42,7 +45,7 @@ def listing(visit: Visit) -> Response:
                 topic.info.name,
                 readable,
                 first_offsets(visit, consumer, readable) | parse_offsets(visit.text("cursor")),
-                key=visit.fields.get("key", "").encode() or None,
+                wanted=wanted,
                 backwards=visit.text("start") in {"", "newest"},
                 readable=visit.clients.readable,
             )
@@ -54,12 +57,19 @@ def listing(visit: Visit) -> Response:
     )
 
 
-def chosen_partitions(
-    text: str, topic: TopicInfo, most: int = MAX_PARTITIONS
-) -> tuple[PartitionInfo, ...]:
+def filter_of(visit: Visit) -> browse.Filter:
+    """Return the filter that the request's fields describe."""
+    return browse.Filter(
+        key=visit.fields.get("key", "").encode(),
+        text=visit.fields.get("text", "").casefold(),
+        since_ms=visit.time_ms("time") if visit.text("start") == "time" else None,
+    )
+
+
+def chosen_partitions(text: str, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
     """Return the partitions named by a number, by a range such as `0-9`, or by nothing."""
     if not text:
-        return topic.partitions[:most]
+        return topic.partitions
     first, _, last = text.partition("-")
     start, end = (whole_number(one.strip(), "partition") for one in (first, last or first))
     if not (chosen := topic.partitions[start : end + 1]):
@@ -67,7 +77,7 @@ def chosen_partitions(
             f"topic {topic.name} has no partition {text}",
             hint=f"its partitions are 0-{len(topic.partitions) - 1}",
         )
-    return chosen[:most]
+    return chosen
 
 
 def first_offsets(
@@ -91,11 +101,13 @@ def first_offsets(
 
 
 def detail(visit: Visit) -> Response:
-    """Show one record, or download its value."""
+    """Show one record, or download its value. With `or_next`, skip offsets without a record."""
     topic, offset = described(visit), visit.required_number("offset")
     (row,) = chosen_partitions(str(visit.required_number("partition")), topic.info)
     if row.error is not None:
         raise row.error
+    if visit.text("or_next"):
+        return RedirectResponse(_next_record(visit, topic.info.name, row, offset), 303)
     where, found = TopicPartition(topic.info.name, row.partition), []
     if row.log_start <= offset < row.high_watermark:
         with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
@@ -121,6 +133,16 @@ def detail(visit: Visit) -> Response:
         header_text=lambda data: payload(data, length=browse.PREVIEW_LENGTH),
         letter=DeadLetter.of(record) if topic.is_dead_letter_topic else None,
     )
+
+
+def _next_record(visit: Visit, topic: str, row: PartitionInfo, offset: int) -> str:
+    """Return the address of the first record from `offset` on, or else of the empty list."""
+    where = TopicPartition(topic, row.partition)
+    with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
+        found = browse.read_range(consumer, where, max(offset, row.log_start), row.high_watermark)
+    if not found:
+        return url("topics", topic, partitions=row.partition, start="offset", offset=offset)
+    return url("topics", topic, "records", row.partition, found[0].offset)
 
 
 def tail(visit: Visit) -> Response:

@@ -56,6 +56,9 @@ class Rights(NamedTuple):
                 yield from self._on_topic(change, topic)
             case ["dead-letters", topic, group, change]:
                 is_own_right = change in DEAD_LETTER_OPERATIONS
+                row_of_topic = self.overview.topics.get(topic)
+                if change == "redrive" and row_of_topic and row_of_topic.is_compacted:
+                    is_own_right = False  # a copy replaces its key's value for every reader
                 if not (is_own_right and self._has(Operation(change), Resource.TOPIC, topic)):
                     yield from self._on_topic(change, topic)
                 yield Operation.READ, Resource.GROUP, group

@@ -7,10 +7,9 @@ from contextlib import closing
 from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response
 
-from ringlog.client import Consumer, Record, RinglogError
+from ringlog.client import Consumer, RinglogError
 from ringlog.services.console import browse
-from ringlog.services.console.payloads import unescaped
-from ringlog.services.console.records import chosen_partitions, event_stream
+from ringlog.services.console.records import chosen_partitions, event_stream, filter_of
 from ringlog.services.console.topics import described
 from ringlog.services.console.visit import TEMPLATES, Visit, offsets_text, parse_offsets
 
@@ -42,21 +41,18 @@ def events(visit: Visit) -> Response:
     return event_stream(steps())
 
 
-def contains(record: Record, wanted: str) -> bool:
-    """Return True if a record's key or value contains the case-folded text `wanted`."""
-    texts = (one.decode(errors="replace") for one in (record.key, record.value) if one)
-    return any(wanted in form.casefold() for one in texts for form in {one, unescaped(one)})
-
-
 def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], None, None]:
-    topic, wanted = described(visit).info, visit.fields.get("text", "").casefold()
+    topic = described(visit).info
+    wanted = filter_of(visit)
     chosen = chosen_partitions(visit.text("partitions"), topic)
     rows = [row for row in chosen if row.high_watermark >= 0]
     positions = {row.partition: row.high_watermark for row in rows}
     positions |= parse_offsets(visit.text("cursor"))
     total = sum(row.high_watermark - row.log_start for row in rows)
     found: list[browse.Preview] = []
-    examined = matches = 0
+    # A search that paused in a hidden tab continues with its counts.
+    examined = visit.number("examined") or 0
+    matches = visit.number("matches") or 0
 
     def report(end: str = "") -> dict[str, object]:
         left = sum(max(0, positions[row.partition] - row.log_start) for row in rows)
@@ -64,17 +60,25 @@ def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], No
         found.clear()
         counts = f"{matches:,} found among {examined:,} searched"
         done, cursor = 1 - left / max(1, total), offsets_text(positions)
-        return {"html": html, "counts": counts, "done": done, "cursor": cursor, "end": end}
+        return {
+            "html": html,
+            "counts": counts,
+            "done": done,
+            "cursor": cursor,
+            "end": end,
+            "examined": examined,
+            "matches": matches,
+        }
 
     began_s = reported_s = time.monotonic()
     for stored in browse.merged(consumer, topic.name, rows, positions, is_search=True):
         record = visit.clients.readable(stored)
         examined, positions[record.partition] = examined + 1, record.offset
-        if contains(record, wanted):
+        if wanted.accepts(stored, record):
             matches += 1
             found.append(browse.preview(record))
         now_s = time.monotonic()
-        if matches == MAX_MATCHES or now_s > began_s + MAX_S or visit.session.closed.is_set():
+        if matches >= MAX_MATCHES or now_s > began_s + MAX_S or visit.session.closed.is_set():
             yield report(f"A search stops after {MAX_MATCHES} matches or {MAX_S:g} s.")
             return
         if now_s > reported_s + REPORT_S:

@@ -3,8 +3,9 @@
 from starlette.responses import Response
 
 from ringlog.broker.config.topic import FIXED_AT_CREATION, IMPLEMENTED, SETTINGS
-from ringlog.client import RinglogError
-from ringlog.services.console.overview import TopicRow, in_parallel, plural, topic_row
+from ringlog.client import InvalidArgument, RinglogError
+from ringlog.services.console.findings import plural
+from ringlog.services.console.overview import TopicRow, in_parallel, topic_row
 from ringlog.services.console.visit import Outcome, Visit, url
 
 SCHEDULED_SHOWN = 200
@@ -15,6 +16,17 @@ def described(visit: Visit) -> TopicRow:
     name = visit.text("topic")
     sampled = visit.session.monitor.latest().topics.get(name)
     return topic_row(visit.admin.describe_topic(name), sampled.rate if sampled else 0)
+
+
+def confirmed_uuid(visit: Visit) -> bytes:
+    """Return the topic's id. Raise InvalidArgument if the form was shown for an earlier topic."""
+    topic = visit.admin.describe_topic(visit.text("topic"))
+    if visit.text("topic_uuid") not in {"", topic.topic_uuid.hex()}:  # a script saw no form
+        raise InvalidArgument(
+            f"topic {topic.name} was deleted and created again, so nothing was changed",
+            hint="this page now shows the new topic; check it before you try again",
+        )
+    return topic.topic_uuid
 
 
 def listing(visit: Visit) -> Response:
@@ -76,6 +88,7 @@ def partitions(visit: Visit) -> Response:
 def add_partitions(visit: Visit) -> Outcome:
     """Increase a topic's partition count."""
     name, total = visit.text("topic"), visit.required_number("total")
+    confirmed_uuid(visit)
     visit.admin.add_partitions(name, total)
     text = f"Topic {name} now has {total} partitions."
     return Outcome(text, url("topics", name, "partitions"))
@@ -97,6 +110,7 @@ def alter(visit: Visit) -> Outcome:
     }
     if not changes:
         return Outcome("No setting was changed.", url("topics", topic, "settings"))
+    confirmed_uuid(visit)
     visit.admin.alter_topic(topic, changes)
     listed = ", ".join(f"{name} to {value or 'its default'}" for name, value in changes.items())
     return Outcome(f"Set {listed} for topic {topic}.", url("topics", topic, "settings"))
@@ -106,10 +120,16 @@ def delete_form(visit: Visit) -> Response:
     """Ask for confirmation before deleting a topic."""
     topic = described(visit)
     name = topic.info.name
+    most = topic.records + sum(row.held_back for row in topic.info.partitions)
+    amount = f"up to {plural(most, 'record')}" if most else "no records"
+    if topic.unavailable:
+        down = plural(topic.unavailable, "unavailable partition")
+        amount = f"an unknown number of records in {down}, and {amount} elsewhere"
     return visit.render(
         "confirm",
         title=f"Delete topic {name}",
-        effect=f"This deletes the topic and its {plural(topic.records, 'record')}.",
+        effect=f"This deletes the topic, which has {amount}.",
+        topic_uuid=topic.info.topic_uuid,
         name=name,
         back=url("topics", name),
     )
@@ -119,5 +139,5 @@ def delete(visit: Visit) -> Outcome:
     """Delete a topic."""
     name = visit.text("topic")
     visit.require_confirmation(name)
-    visit.admin.delete_topic(name)
+    visit.admin.delete_topic(name, topic_uuid=confirmed_uuid(visit))
     return Outcome(f"Deleted topic {name}.", url("topics"))

@@ -1,5 +1,6 @@
 """What a page's code sees of one request: its fields, the user's clients and the templates."""
 
+import re
 import secrets
 import threading
 import time
@@ -17,7 +18,7 @@ from starlette.responses import HTMLResponse
 from ringlog import __version__
 from ringlog.client import InvalidArgument, RinglogError
 from ringlog.registry.access import SUPERUSERS
-from ringlog.services.console import overview, payloads
+from ringlog.services.console import findings, overview, payloads
 from ringlog.services.console.clients import Clients
 from ringlog.services.console.rights import Rights
 from ringlog.storage.shell import shell_command
@@ -70,6 +71,8 @@ class Visit:
     path: str
     query: Mapping[str, str]
     fields: Mapping[str, str]
+    form: Mapping[str, str]
+    """The fields that were submitted for a change."""
     error: RinglogError | None = None
     """An error to show above the page, which keeps what the user typed."""
 
@@ -186,6 +189,11 @@ def _time_text(time_ms: int) -> str:
     return f"{moment:%Y-%m-%d %H:%M:%S}" if time_ms >= 0 else "none"
 
 
+def _without_markdown(text: str) -> str:
+    """Remove the links and code marks of a help text that the manual also shows."""
+    return re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", text).replace("`", "")
+
+
 TEMPLATES = jinja2.Environment(
     loader=jinja2.PackageLoader("ringlog.services.console"),
     autoescape=True,
@@ -200,9 +208,9 @@ TEMPLATES.filters.update(
     for_named_cluster=for_named_cluster,
     compact=overview.compact,
     number=lambda number: "?" if number is None or number < 0 else f"{number:,}",
-    plural=overview.plural,
-    sentence=lambda text: payloads.visible(text[:1].upper() + text[1:]),
+    plural=findings.plural,
     size=lambda size_bytes: "?" if size_bytes < 0 else overview.size_text(size_bytes),
     time=_time_text,
     visible=payloads.visible,
+    without_markdown=_without_markdown,
 )

@@ -1,12 +1,23 @@
 """Tests of the console in Chromium. Run them with `tools/test peers`."""
 
+import re
 import shutil
 
 import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.schemas import AvroSerializer
-from tests.fixtures.console import MARKUP, console_for, fail_records
+from ringlog.services.console import findings
+from ringlog.testing import LocalBroker
+from tests.fixtures.certificates import make_certificate
+from tests.fixtures.console import (
+    MARKUP,
+    blocked_partition,
+    console_for,
+    fail_records,
+    hung_beside_idle_groups,
+)
+from tests.fixtures.processes import running
 from tests.fixtures.replicated_cluster import make_topic, replicated_world, wait_until_in_sync
 from tests.fixtures.schema_registry import registry_for
 from tests.fixtures.secured import SecuredBroker
@@ -30,7 +41,7 @@ def page():
     problems, requested = [], []
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium, args=OFFLINE_FLAGS)
-        tab = browser.new_page()
+        tab = browser.new_context(ignore_https_errors=True).new_page()  # the tests sign their own
         tab.set_default_timeout(60_000)
         tab.on("pageerror", lambda error: problems.append(error.message))
         tab.on("dialog", lambda dialog: (problems.append(dialog.message), dialog.dismiss()))
@@ -39,7 +50,7 @@ def page():
         yield tab
         browser.close()
     assert problems == []
-    assert [url for url in requested if not url.startswith("http://127.0.0.1:")] == []
+    assert [url for url in requested if not re.match(r"https?://127\.0\.0\.1:", url)] == []
 
 
 def see(page, text):
@@ -90,6 +101,7 @@ def test_tail_filters_theme_and_a_stopped_console(broker, page):
         see(page, "Throughput")
         assert page.evaluate("getComputedStyle(document.body).colorScheme") == "dark"
     see(page, "The console is not responding")
+    assert "Healthy" not in page.locator("main").inner_text()
 
 
 def test_user_reads_a_schema_and_searches_avro_records(broker, page):
@@ -160,3 +172,140 @@ def test_replicas_and_a_killed_broker_are_shown(tmp_path, page):
         page.get_by_role("link", name="Overview").click()
         see(page, "Broker 3 is down")
         see(page, "2 brokers")
+
+
+def test_a_dead_broker_turns_the_overview_red(page, tmp_path):
+    with LocalBroker() as broker, console_for(broker.address, timeout_ms=3000) as url:
+        page.goto(url)
+        see(page, "All brokers are up")
+        broker.kill()
+        see(page, "The cluster is not responding")
+        page.screenshot(path=tmp_path / "overview.png")
+        assert "Healthy" not in page.locator("main").inner_text()
+        assert (
+            f"Check that a broker runs at {broker.address}"
+            in page.locator("#outage .bad").inner_text()
+        )
+        broker.restart()
+        see(page, "All brokers are up")
+        assert page.locator("#outage").is_hidden()
+
+
+@pytest.mark.parametrize("trouble", [blocked_partition, hung_beside_idle_groups])
+def test_a_stall_leads_the_overview(broker, page, trouble, tmp_path, monkeypatch):
+    monkeypatch.setattr(findings, "STALLED_AFTER_S", 3)
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders", 2)
+        page.goto(url)
+        with trouble(broker.address):
+            see(page, "1 group needs attention")
+            page.screenshot(path=tmp_path / "overview.png")
+            assert "stalled at offset 0 of orders-0" in page.locator(".finding").first.inner_text()
+
+
+def test_an_outage_keeps_a_typed_record_and_gives_one_download(page):
+    with LocalBroker() as broker, console_for(broker.address, timeout_ms=2000) as url:
+        broker.create_topic("orders")
+        broker.produce("orders", "first")
+        form = page.context.new_page()
+        form.goto(f"{url}/topics/orders/send")
+        form.get_by_label("Value").fill("\ntyped <by> hand")
+        page.goto(f"{url}/topics/orders")
+        downloads = []
+        page.on("download", lambda download: downloads.append(download.url))
+        broker.kill()
+        form.get_by_role("button", name="Send record").click()
+        see(form, "Try again")
+        assert form.get_by_label("Value").input_value() == "\ntyped <by> hand"
+        page.get_by_role("link", name="Download CSV").click()
+        see(page, "The cluster is not responding")
+
+        with page.expect_download():
+            broker.restart()
+        page.wait_for_timeout(5000)  # two more refreshes would be due
+        assert len(downloads) == 1
+        assert "not responding" not in page.locator("main").inner_text()
+        form.get_by_role("button", name="Try again").click()
+        see(form, "Sent a record")
+        assert broker.records("orders")[-1].value == b"\ntyped <by> hand"
+
+
+def set_hidden(tab, is_hidden):
+    """A headless browser regards every tab as visible."""
+    tab.evaluate(
+        """hidden => {
+            Object.defineProperty(document, "hidden", {value: hidden, configurable: true});
+            document.dispatchEvent(new Event("visibilitychange"));
+        }""",
+        is_hidden,
+    )
+
+
+@pytest.mark.parametrize("is_hidden", [True, False])
+def test_six_tails_leave_room_for_a_seventh_tab(broker, page, is_hidden):
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders")
+        tails = [page.context.new_page() for _ in range(6)]
+        for tail in tails:
+            tail.goto(f"{url}/topics/orders/tail")
+            see(tail, "Live.")
+            set_hidden(tail, is_hidden)
+        page.goto(url)
+        see(page, "Throughput")
+        set_hidden(tails[0], False)
+        see(tails[0], "Live. Records produced while" if is_hidden else "Paused, because 4 newer")
+
+
+def test_selected_text_pauses_the_page_and_says_so(broker, page):
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        page.goto(f"{url}/topics")
+        page.get_by_text("No topics yet").select_text()
+        see(page, "Updates are paused")
+        updated = page.locator("#sampled").inner_text()
+        admin.create_topic("arrivals")
+        page.wait_for_timeout(3000)
+        assert page.locator("#sampled").inner_text() == updated
+        page.evaluate("getSelection().removeAllRanges()")
+        see(page, "arrivals")
+        assert page.locator("#paused").is_hidden()
+
+
+def test_long_names_wrap(broker, page):
+    name = "n" * 200
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders")
+        admin.create_topic(name)
+        fail_records(broker.address, {b"one": name}, group_id=name)
+        admin.reset_group(name, name, "earliest", create=True)
+        for path in (
+            *("", "topics", f"topics/{name}/delete", f"topics/{name}/partitions"),
+            *("groups", f"groups/{name}", f"groups/{name}/reset", "dead-letters"),
+            *(f"dead-letters/orders/{name}", f"dead-letters/orders/{name}/redrive"),
+        ):
+            assert page.goto(f"{url}/{path}").ok
+            see(page, name)
+            too_wide = page.locator("html, .card").evaluate_all(
+                "all => all.filter(one => one.scrollWidth > one.clientWidth).length"
+            )
+            assert too_wide == 0, path
+
+
+def test_a_tail_over_https_ends_with_its_session(tmp_path, page):
+    certificate, key = make_certificate(tmp_path)
+    options = ["--listen", "127.0.0.1:0", "--tls-certificate", certificate, "--tls-key", key]
+    with (
+        SecuredBroker(tmp_path) as broker,
+        broker.admin() as admin,
+        running("console", "-b", broker.address, *options) as process,
+    ):
+        admin.create_topic("orders")
+        (url,) = re.findall(r"https://\S+", process.stdout.readline().decode())
+        page.goto(f"{url}topics/orders/tail")
+        page.get_by_label("Key file").set_input_files(
+            broker.add_user("ann", "read", topic="orders")
+        )
+        page.get_by_role("button", name="Log in").click()
+        see(page, "Live.")
+        assert all(cookie["secure"] for cookie in page.context.cookies())
+        admin.remove_user("ann")
+        page.get_by_label("Key file").wait_for()

@@ -2,6 +2,7 @@
 
 import csv
 import json
+import re
 
 import httpx
 import pytest
@@ -53,3 +54,11 @@ def test_an_error_gets_a_page_or_fails_the_download(browser, monkeypatch):
     monkeypatch.setattr(browse, "read_range", fail_in_second_partition)
     with pytest.raises(httpx.TransportError):
         browser.open("/topics/orders/download")
+
+
+def test_a_time_selects_the_same_records_on_the_page_and_in_the_file(browser):
+    page = browser.open("/topics/orders", start="time", time="2024-01-01T00:00", partitions=0)
+    lines = page.follow("Download JSON Lines").html.splitlines()
+    shown = re.findall(r"<code>(=\d+)</code>", page.html)
+    assert shown == [json.loads(line)["value"] for line in lines]
+    assert len(shown) == 17

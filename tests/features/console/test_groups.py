@@ -4,7 +4,9 @@ import pytest
 
 from ringlog.client import BatchProducer, Consumer, TooManyDeadLetters
 from ringlog.services.console import dead_letters
+from tests.fixtures import gaps
 from tests.fixtures.console import MARKUP, fail_records
+from tests.fixtures.waiting import until
 
 FAILURES = {b"one": "card declined", b"two": "card declined", b"three": "", b"four": "a\nb"}
 
@@ -39,12 +41,13 @@ def test_group_page_explains_lag_and_reset_applies_the_preview(broker, browser, 
 def test_a_stuck_group_shows_its_reason_and_members(broker, browser, admin):
     with Consumer("orders", group_id="billing", client_id=MARKUP, bootstrap_servers=broker.address):
         assert "<img src=x" not in browser.wait_for("/groups/billing", MARKUP).html
+        assert not browser.open("/groups/billing").links("Delete")
         preview = browser.open("/groups/billing/reset", topic="orders", to="earliest")
         assert preview.submit().status == 400
         assert "Reset group billing" in preview.submit(force="on").text
         admin.delete_topic("orders")
         browser.wait_for("/groups/billing", "is stuck: subscribed topic 'orders' does not exist")
-        assert "note Group billing is stuck" in browser.open("/").text
+        assert "stuck Group billing is stuck" in browser.open("/").text
 
 
 def test_redrive_by_reason_by_record_and_of_everything(broker, browser, admin):
@@ -80,7 +83,7 @@ def test_redrive_leaves_a_letter_that_failed_before_the_preview_but_arrived_afte
     with BatchProducer(broker.address) as producer:
         for partition in (0, 1):  # with the same time of failure
             producer.send(letter.record.topic, b"late", None, letter.record.headers, partition)
-    assert "Nothing was redriven" in preview.submit(previewed="").text
+    assert "nothing was redriven" in preview.submit(previewed="").text
     assert "Redrove 1 record" in preview.submit().text
     assert pending(admin) == [b"late", b"late"]
 
@@ -119,6 +122,8 @@ def test_a_long_list_and_the_letters_of_a_deleted_topic(broker, browser, admin, 
     admin.delete_topic("orders")
     page = browser.wait_for("/dead-letters", "source deleted").follow("See why they failed")
     assert "order 0 not found" in page.text
+    assert "Redrive" not in page.text
+    assert not page.links("Correct and resend")
     assert "Purged 35" in page.follow("Purge").submit(confirm="billing").text
 
 
@@ -211,3 +216,44 @@ def test_the_previews_name_the_groups_that_may_use_kafka_clients(
     for action in ("redrive", "resend"):
         text = browser.open(f"{path}/{action}", partition=letter.partition, offset=0).text
         assert "warehouse; they must skip the records whose header ringlog.redrive.group" in text
+
+
+def test_the_oldest_unfinished_record_is_the_next_one_that_exists(broker, browser, admin):
+    gaps.create(broker.address, [["a", "a", "a", "b"]])
+    admin.reset_group("prices", "t", "earliest", create=True)
+    gaps.compact(broker.address)
+    assert "offset 2" in browser.open("/groups/prices").follow("Oldest unfinished record").text
+
+    with BatchProducer(broker.address, transactional_id="a") as producer:
+        for value in ("first", "second"):
+            with producer.transaction() as transaction:
+                transaction.send("orders", value, partition=0)
+    until(lambda: admin.describe_topic("orders").partitions[0].high_watermark == 4)
+    for marker, text in [(1, "second"), (3, "No records found")]:
+        admin.reset_group(f"at-{marker}", "orders", {0: marker}, create=True)
+        page = browser.open(f"/groups/at-{marker}").follow("Oldest unfinished record")
+        assert (page.status, text in page.text) == (200, True)
+
+
+@pytest.mark.parametrize(
+    ("value", "typed", "sent"), [(None, "", None), (None, "x", b"x"), (b"x", "", b"")]
+)
+def test_a_null_value_stays_null_unless_it_is_edited(broker, browser, admin, value, typed, sent):
+    fail_records(broker.address, {value: "invalid"})
+    form = browser.open("/dead-letters/orders/billing").follow("Correct and resend")
+    assert "Resent" in form.submit(value=typed, receivers="all").text
+    assert pending(admin) == []
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        assert [one.value for one in consumer.replay("orders")] == [value, sent]
+
+
+def test_discard_all_takes_one_confirmation_that_names_the_reasons(broker, browser, admin):
+    fail_records(broker.address, {b"\xff%d" % n: f"order {n} not found" for n in range(30)})
+    page = browser.open("/dead-letters/orders/billing")
+    assert not page.links("Correct and resend")  # a form cannot hold these values
+    one = page.follow("Discard these", 1).text
+    assert ("order 1 not found" in one, "order 0 not found" in one) == (True, False)
+    form = page.follow("Discard all")
+    assert "order 0 not found" in form.text
+    assert "Discarded 30" in form.submit(confirm="billing").text
+    assert pending(admin) == []

@@ -197,6 +197,20 @@ def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
     assert "Add partitions" in web.open("/topics/orders/partitions").text
 
 
+def test_the_right_to_redrive_offers_only_the_own_group(broker, web):
+    key = broker.add_user("ann", "read", topic="orders", group="billing")
+    fail_records(broker.address, {b"order 7": "card declined"})
+    log_in(web, key)
+    with broker.admin() as admin:
+        admin.allow("ann", "redrive", topic="orders")
+        preview = web.open("/dead-letters/orders/billing").follow("Redrive all").text
+        assert ("Only group billing" in preview, "Every group" in preview) == (True, False)
+        admin.alter_topic("orders", {"cleanup.policy": "compact"})
+        until(lambda: not web.open("/dead-letters/orders/billing").links("Redrive all"))
+        admin.allow("ann", "write", topic="orders")
+    assert "Every group" in web.open("/dead-letters/orders/billing").follow("Redrive all").text
+
+
 def test_abort_is_offered_only_to_a_user_who_may_use_the_id(broker, web):
     log_in(web, broker.add_user("ann", "describe", topic="orders", group="a.*"))
     with (

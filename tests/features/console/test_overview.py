@@ -6,6 +6,7 @@ import pty
 import re
 import signal
 import subprocess
+import threading
 from collections import Counter
 
 import msgspec
@@ -17,7 +18,7 @@ from ringlog.registry.placement.ring import broker_ring
 from ringlog.services.console.charts import ring_shares
 from ringlog.services.console.overview import Monitor
 from ringlog.tools.cli import main
-from tests.fixtures.console import fail_records
+from tests.fixtures.console import blocked_partition, fail_records, hung_beside_idle_groups
 from tests.fixtures.processes import command, environment
 from tests.fixtures.waiting import until
 
@@ -118,3 +119,57 @@ def test_the_overview_has_the_problems_of_the_status_and_counts_no_notes(broker,
         status = msgspec.structs.replace(overview.status, warning_details=tuple(problems[-count:]))
         shown = dataclasses.replace(overview, status=status)
         assert (shown.health.text, [one.label for one in shown.findings]) == (verdict, labels)
+
+
+def test_a_blocked_partition_is_found_while_another_advances(broker, admin, browser, capsys):
+    stall = "Group billing is stalled at offset 0 of orders-0, 3 records behind: a record failed"
+    with blocked_partition(broker.address):
+        overview = browser.wait_for("/", stall).text
+        group = browser.open("/groups/billing").text
+        assert main(["top", "-b", broker.address, "--interval", "0.5"]) == 0
+    top = capsys.readouterr().out
+    for shown in (overview, group, top):
+        assert stall in shown
+        assert "Fix the handler" in shown
+        assert "of orders-1" not in shown
+        assert "consuming" not in shown
+    assert "1 group needs attention" in overview
+    assert "1 group needs attention" in top
+
+
+def test_a_hung_handler_comes_before_idle_groups(broker, admin):
+    now = [1000.0]
+    monitor = Monitor(admin, lambda: now[0])
+    with hung_beside_idle_groups(broker.address):
+        until(lambda: all(p.committed == 0 for p in admin.describe_group("shipping").partitions))
+        assert monitor.latest().health.level == "ok"
+        now[0] += 60
+        monitor.refresh()
+    overview = monitor.latest()
+    assert overview.health[:3] == ("bad", "1 group needs attention", "See also 6 notes.")
+    assert [one.label for one in overview.findings] == ["stalled", *["note"] * 6]
+    assert "Check the consumer 'packer'" in overview.findings[0].hint
+
+
+def test_an_overdue_sample_makes_the_health_unknown(admin, monkeypatch):
+    now = [1000.0]
+    monitor = Monitor(admin, lambda: now[0])
+    assert monitor.latest().health.text == "Healthy"
+    asked, answered = threading.Event(), threading.Event()
+    status = admin.cluster_status()
+
+    def slow_status():
+        asked.set()
+        answered.wait()
+        return status
+
+    monkeypatch.setattr(admin, "cluster_status", slow_status)
+    sampler = threading.Thread(target=monitor.refresh)
+    sampler.start()
+    asked.wait()
+    now[0] += 5
+    waiting = monitor.latest().health
+    answered.set()
+    sampler.join()
+    assert waiting.text == "Unknown: the cluster has not answered for 5 s"
+    assert monitor.latest().health.text == "Healthy"

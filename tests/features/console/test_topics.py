@@ -3,9 +3,13 @@
 import json
 import re
 
-from ringlog.client import BatchProducer, Consumer
+import msgspec
+import pytest
+
+from ringlog.client import Admin, BatchProducer, Consumer, InvalidArgument
 from ringlog.services.console import browse
 from ringlog.services.console.payloads import payload
+from tests.fixtures import gaps
 
 START_MS = 1_700_000_000_000  # 2023-11-14 22:13:20 UTC
 
@@ -153,3 +157,69 @@ def test_escaped_json_is_shown_and_searched_as_text(broker, browser):
     assert "東" * 160 + "…" in page.text
     assert r"not JSON: \u00e9" in page.text
     assert "1 found" in browser.get("/topics/orders/search/events", params={"text": "ZOË"}).text
+
+
+def test_a_deletion_states_a_bound_on_the_records(broker, browser, monkeypatch):
+    gaps.create(broker.address, [["a", "b", "c"] * 1000])
+    gaps.compact(broker.address)
+    assert "has up to 3,000 records." in browser.open("/topics/t/delete").text
+    with (
+        BatchProducer(broker.address, transactional_id="a") as producer,
+        producer.transaction() as transaction,
+    ):
+        transaction.send("orders", "x", partition=0)
+        browser.wait_for("/topics/orders/delete", "has up to 1 record.")
+    describe = Admin.describe_topic
+
+    def with_partition_down(self, name):
+        topic = describe(self, name)
+        down = msgspec.structs.replace(topic.partitions[-1], log_start=-1, high_watermark=-1)
+        return msgspec.structs.replace(topic, partitions=(*topic.partitions[:-1], down))
+
+    monkeypatch.setattr(Admin, "describe_topic", with_partition_down)
+    text = browser.open("/topics/orders/delete").text
+    assert "an unknown number of records in 1 unavailable partition, and up to" in text
+
+
+def test_forms_refuse_a_topic_that_was_created_again(browser, admin):
+    old = admin.describe_topic("orders").topic_uuid
+    forms = [browser.open(f"/topics/orders/{to}") for to in ("delete", "settings", "partitions")]
+    admin.delete_topic("orders")
+    admin.create_topic("orders")
+    for form in forms:
+        page = form.submit(confirm="orders", total="5", **{"retention.ms": "60000"})
+        assert (page.status, "deleted and created again" in page.text) == (400, True)
+    with pytest.raises(InvalidArgument, match="created again"):
+        admin.delete_topic("orders", topic_uuid=old)
+    topic = admin.describe_topic("orders")
+    assert (len(topic.partitions), topic.overrides) == (1, ())
+
+
+def test_lookups_and_searches_cover_every_partition(broker, browser, admin):
+    admin.create_topic("wide", 100, config={"storage": "memory"})
+    with BatchProducer(broker.address) as producer:
+        producer.send("wide", "v80", "anna", partition=80)
+    assert numbers(browser.open("/topics/wide", key="anna")) == [80]
+    assert "1 found" in browser.get("/topics/wide/search/events", params={"text": "v80"}).text
+
+
+def test_a_search_finds_text_as_the_page_shows_it(broker, browser):
+    with BatchProducer(broker.address) as producer:
+        producer.send_many("orders", [b'{"total":1.10,"n":1}', b'{"total":1.2}', b"a\x1bb"])
+    for text, count in [
+        ('"total": 1.10', 1),
+        ('"total":1.10', 1),
+        ('1.10,   "n": 1', 1),
+        (r"a\x1bb", 1),
+        ("to tal", 0),
+    ]:
+        events = browser.get("/topics/orders/search/events", params={"text": text}).text
+        assert f"{count} found among 3" in events, text
+
+
+def test_help_has_no_markdown_and_errors_keep_the_case_of_names(browser):
+    for path in ("/new-topic", "/topics/orders/settings"):
+        text = browser.open(path).text
+        assert "and keeps the latest record of each key." in text
+        assert not re.search(r"`|\]\(", text)
+    assert "orders-0 has no record" in browser.open("/topics/orders/records/0/5").text

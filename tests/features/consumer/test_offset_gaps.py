@@ -12,7 +12,7 @@ import ringlog
 from ringlog import queue
 from ringlog.client import Admin, BatchProducer, TopicPartition
 from ringlog.client.fetch.fetcher import Lost
-from ringlog.services.console.browse import read_page
+from ringlog.services.console.browse import Filter, read_page
 from ringlog.tools.cli import main
 from tests.fixtures import gaps
 from tests.fixtures.broker import InProcessBroker
@@ -397,7 +397,7 @@ def test_console_pages_through_a_sparse_log(broker, backwards):
                 "t",
                 partitions,
                 cursor,
-                key=None,
+                wanted=Filter(),
                 backwards=backwards,
                 readable=lambda one: one,
             )

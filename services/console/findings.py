@@ -1,0 +1,87 @@
+"""Problems in words, and the rules that tell why a group does not advance."""
+
+from collections.abc import Mapping
+from typing import Literal, NamedTuple
+
+from ringlog.client.group_info import GroupInfo, GroupProgress
+
+Level = Literal["bad", "warn", "ok"]
+
+STALLED_AFTER_S = 60
+BLOCKED_AFTER_S = 0.5
+"""A failed record that blocks its partition is a known cause, so two samples are enough."""
+
+
+class Finding(NamedTuple):
+    """A problem in words, with the next step and what it concerns."""
+
+    level: Level
+    text: str
+    hint: str = ""
+    topic: str = ""
+    group_id: str = ""
+    is_transaction: bool = False
+    label: str = "note"
+    """Its severity in words."""
+
+
+def plural(count: int, noun: str) -> str:
+    """Return a count with its noun: `1 topic`, `2,000 topics`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def waiting_partitions(group: GroupInfo) -> list[GroupProgress]:
+    """Return the partitions with records that the group's members could process now."""
+    read = {topic for member in group.members for topic in member.topics}
+    return [row for row in group.partitions if row.topic in read and row.lag > row.held_back]
+
+
+def diagnose(
+    group: GroupInfo, waited_s: Mapping[tuple[str, int], float]
+) -> tuple[str, list[Finding]]:
+    """Return a group's state in a word or two, and its problems, the severe ones first.
+
+    `waited_s` says for how long each of `waiting_partitions` has kept its committed offset.
+    """
+    name = group.group_id
+    stalls = [
+        stall
+        for row in waiting_partitions(group)
+        if (stall := _stall(group, row, waited_s.get((row.topic, row.partition), 0)))
+    ]
+    if group.health != "ok":
+        text = f"Group {name} is {group.health}: {group.why}"
+        if group.health == "stuck":
+            return "stuck", [Finding("bad", text, group.hint, group_id=name, label="stuck")]
+        waiting = Finding("warn", text, group.hint, group_id=name)
+        return "stalled" if stalls else group.health, [*stalls, waiting]
+    if not group.members:
+        text = f"Group {name} has no consumers and is {plural(group.lag, 'record')} behind"
+        hint = "Start a consumer, or delete the group if it is no longer used."
+        return "no consumers", [Finding("warn", text, hint, group_id=name)] if group.lag else []
+    return "stalled" if stalls else "consuming", stalls
+
+
+def _stall(group: GroupInfo, row: GroupProgress, waited_s: float) -> Finding | None:
+    is_blocked = row.retrying > 0 and group.settings["retry_order"] == "block"
+    if waited_s < (BLOCKED_AFTER_S if is_blocked else STALLED_AFTER_S):
+        return None
+    if is_blocked:
+        reason = "a record failed, and retry_order=block holds back the records after it"
+        hint = "Fix the handler or what it depends on, or reset the group past the record."
+    elif row.retrying:
+        reason = f"it is waiting to retry {plural(row.retrying, 'failed record')}"
+        hint = "The consumer's log has the error. Fix the handler or what it depends on."
+    elif group.health != "ok":
+        reason = "the group is waiting"
+        hint = group.hint
+    else:
+        owners = (one.client_id for one in group.members if one.member_id == row.owner)
+        consumer = f"consumer {client_id!r}" if (client_id := next(owners, "")) else "consumers"
+        reason = f"that record has not been acknowledged for {waited_s:,.0f} s"
+        hint = f"A handler may hang or omit its ack. Check the {consumer}, and restart what hangs."
+    text = (
+        f"Group {group.group_id} is stalled at offset {max(row.committed, row.log_start)} of "
+        f"{row.topic}-{row.partition}, {plural(row.lag, 'record')} behind: {reason}"
+    )
+    return Finding("bad", text, hint, group_id=group.group_id, label="stalled")
