@@ -190,7 +190,7 @@ def test_broker_replacement_under_load_completes_and_prints_latency(tmp_path: Pa
     """Print the produce latency before, during and after the replacement.
 
     The latency is not asserted, because a single run is too noisy. See
-    docs/reference/benchmark-method.md.
+    docs/reference/benchmarks.md.
     """
     with (
         ZooKeeperProcess(tmp_path / "zookeeper") as server,

@@ -65,9 +65,7 @@ def test_every_second_dead_letter_is_redriven_once_through_kills(count, caplog):
         assert discarded == admin.count_dead_letters("t", "g", pending=True) == count // 4
 
 
-@pytest.mark.parametrize("limit", [2_048, 64])
-def test_a_broker_makes_as_many_copies_at_once_as_its_release_allows(tmp_path, monkeypatch, limit):
-    monkeypatch.setattr("ringlog.broker.handlers.admin.redrive.BLOCK", limit)
+def test_the_broker_makes_many_copies_for_a_user_who_may_only_redrive(tmp_path, monkeypatch):
     with SecuredBroker(tmp_path) as broker:
         monkeypatch.setenv("RINGLOG_CREDENTIALS", str(broker.admin_key))
         reject_numbers(broker.address, 300)

@@ -43,7 +43,7 @@ def test_producer_totals_agree_with_the_broker(broker, listener, clients):
 def test_producer_counts_each_record_of_a_split_batch_once(broker, clients):
     make_topic(broker.address, "orders")
     now_ms = int(time.time() * 1000)
-    with clients.producer(broker.address) as producer:
+    with clients.producer(broker.address, raise_on_failure=False) as producer:
         for ahead_ms in (0, 86_400_000, 0):
             producer.send("orders", b"value", timestamp_ms=now_ms + ahead_ms)
     found = producer.metrics()

@@ -94,7 +94,7 @@ def test_one_trace_leads_from_the_sender_to_each_attempt(broker, spans, run):
 
 def test_failed_sends_end_their_spans_with_an_error(broker, spans):
     make_topic(broker.address, "orders")
-    with TracedProducer(broker.address) as producer:
+    with TracedProducer(broker.address, raise_on_failure=False) as producer:
         with pytest.raises(UnknownTopic):
             producer.send("missing", b"x")
         producer.send("orders", b"x", timestamp_ms=int(time.time() + 86_400) * 1000)

@@ -161,7 +161,7 @@ def test_a_producer_creates_the_topics_and_partitions_that_were_not_copied(pair,
 
         second.admin.delete_topic("new")
         with pytest.raises(errors.UnknownTopic):
-            partitions(send_keys("new"))
+            producer.send("new", b"x").result(WAIT_TIMEOUT_S)
 
 
 def test_a_batch_that_was_copied_but_not_acknowledged_is_stored_once(pair):

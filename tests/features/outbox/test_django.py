@@ -212,7 +212,7 @@ connection.settings_dict["AUTOCOMMIT"] = False
 if connection.vendor == "mysql":
     connection.settings_dict["OPTIONS"]["client_flag"] = 0  # without FOUND_ROWS
 
-@idempotent(DjangoStore())
+@idempotent(DjangoStore(), retry_on_false=False)
 def manual(record):
     Group.objects.create(name=record.topic)
     return record.topic != "failed"
