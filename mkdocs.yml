@@ -6,7 +6,7 @@ exclude_docs: |
   __pycache__/
 not_in_nav: |
   /repository/
-  /internals/decisions/
+  /internals/
 extra_css: [site/ringlog.css]
 validation:
   omitted_files: warn

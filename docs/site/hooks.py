@@ -12,7 +12,7 @@ from mkdocs.structure.pages import Page
 
 DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parent
-SECTIONS = ("guides", "operations", "reference", "internals")
+SECTIONS = ("guides", "operations", "reference")
 INDEX_LINK = re.compile(r"\]\((\w[\w/-]*\.md)\)")
 CLIENTS = ("BatchProducer", "Consumer", "Admin")
 API = ("pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
@@ -35,7 +35,7 @@ def on_config(config: MkDocsConfig) -> None:
         names = INDEX_LINK.findall((DOCS / section / "README.md").read_text())
         pages = dict.fromkeys(f"{section}/{name}" for name in ["README.md", *names])
         config.nav.append({section.title(): [page for page in pages if page not in first]})
-    config.nav.insert(-1, {"Python API": [f"api/{name}.md" for name in _api_pages()]})
+    config.nav.append({"Python API": [f"api/{name}.md" for name in _api_pages()]})
     config.nav += [f"{name}.md" for name in ("install", "glossary")]
 
 
