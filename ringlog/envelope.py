@@ -6,7 +6,6 @@ attributes are `ce_*` headers, and the record's value is the payload alone.
 
 import time
 import uuid
-import warnings
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -75,11 +74,19 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
                 hint="pass time.time() * 1000, or omit it",
             )
         if _LIKE_SECONDS[0] <= timestamp < _LIKE_SECONDS[1]:
-            warnings.warn(
+            raise InvalidArgument(
                 f"the envelope's timestamp {timestamp!r} looks like seconds, but counts as "
-                "milliseconds: multiply it by 1000, or use Envelope.from_dict",
-                stacklevel=2,
+                "milliseconds",
+                hint="multiply it by 1000, or use Envelope.from_dict",
             )
+
+    @classmethod
+    def _at(cls, timestamp_ms: float, fields: Mapping[str, Any]) -> Self:
+        """Return an envelope whose time has a known unit, so it may be early in 1970."""
+        like_seconds = _LIKE_SECONDS[0] <= timestamp_ms < _LIKE_SECONDS[1]
+        envelope = cls(timestamp=0 if like_seconds else timestamp_ms, **fields)
+        msgspec.structs.force_setattr(envelope, "timestamp", timestamp_ms)
+        return envelope
 
     def to_dict(self) -> dict[str, Any]:
         """Return the fields as a dict, with `timestamp` in seconds. The payload is not copied."""
@@ -95,9 +102,9 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
         """
         try:
             values = {**fields}
-            if "timestamp" in values:
-                values["timestamp"] = _to_milliseconds(values["timestamp"])
             values["headers"] = {**(values.get("headers") or {})}
+            if "timestamp" in values:
+                return cls._at(_to_milliseconds(values.pop("timestamp")), values)
             return cls(**values)
         except TypeError as error:
             raise InvalidArgument(
@@ -176,18 +183,15 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
         if content_type in {_JSON, _BINARY}:
             del raw[_CONTENT_TYPE]  # `to_message` adds these, so only other types must be kept
         timestamp = _parse_time(own["ce_time"]) if own["ce_time"] else float(record.timestamp)
-        like_seconds = _LIKE_SECONDS[0] <= timestamp < _LIKE_SECONDS[1]
-        envelope = cls(
-            id=own["ce_id"],
-            timestamp=0 if like_seconds else timestamp,  # the warning is for the sender only
-            source=own["ce_source"],
-            type=own["ce_type"],
-            version=own["ce_dataversion"] or "v1",
-            payload=_parse_payload(record.value, content_type, payload_type),
-            headers={name: _text_if_utf8(value) for name, value in raw.items()},
-        )
-        msgspec.structs.force_setattr(envelope, "timestamp", timestamp)
-        return envelope
+        fields = {
+            "id": own["ce_id"],
+            "source": own["ce_source"],
+            "type": own["ce_type"],
+            "version": own["ce_dataversion"] or "v1",
+            "payload": _parse_payload(record.value, content_type, payload_type),
+            "headers": {name: _text_if_utf8(value) for name, value in raw.items()},
+        }
+        return cls._at(timestamp, fields)
 
 
 def _to_milliseconds(seconds: object) -> float:

@@ -172,8 +172,9 @@ def test_invalid_dict_is_refused(fields, cause):
         Envelope.from_dict(fields)
 
 
-def test_only_the_sender_is_warned_about_a_timestamp_in_seconds():
-    with pytest.warns(UserWarning, match="looks like seconds") as caught:
-        sent = envelope(timestamp=1_700_000_000)
-    assert caught[0].filename == __file__
+def test_a_timestamp_in_seconds_is_refused_but_a_time_in_1970_can_be_read():
+    with pytest.raises(InvalidArgument, match="looks like seconds"):
+        envelope(timestamp=1_700_000_000)
+    sent = Envelope.from_dict({"source": "shop", "type": "old", "timestamp": 1_700_000})
+    assert sent.timestamp == 1_700_000_000
     assert Envelope.from_record(Record(**sent.to_message())) == sent
