@@ -5,6 +5,7 @@ The conversion must always succeed, even if the string is not valid Unicode or t
 """
 
 import traceback
+from types import TracebackType
 
 from ringlog.client.decisions import RejectRecord, RetryLater, Undecodable
 from ringlog.client.errors import InvalidArgument
@@ -19,6 +20,12 @@ _MAX_ENTRY_BYTES = 600
 """The limit of one frame or message, so that a long message leaves room for the frames."""
 _HEADING = "\nTraceback (most recent call last):\n"
 _CUT = b"\n[...]\n"
+_AFTER_CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
+_AFTER_CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
+_MAX_STACKS = 128
+
+_stacks: dict[tuple[object, ...], str] = {}
+"""Formatted frames. Most records fail at the same lines, and formatting parses their source."""
 
 
 def reason_of(error: BaseException) -> str:
@@ -38,8 +45,7 @@ def reason_of(error: BaseException) -> str:
     kind = type(error)
     if kind in {RejectRecord, RetryLater, Undecodable}:
         return sendable(text or kind.__name__)
-    module = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
-    return sendable(module + kind.__qualname__ + (text and f": {text}"))
+    return sendable(_name_of(kind) + (text and f": {text}"))
 
 
 def traceback_of(reason: Reason) -> str:
@@ -50,14 +56,68 @@ def traceback_of(reason: Reason) -> str:
     if not isinstance(reason, BaseException) or reason.__traceback__ is None:
         return ""
     try:
-        entries = traceback.format_exception(reason)
+        text = _formatted(reason)
     except Exception:  # noqa: BLE001 it reads attributes that the user may have defined
         return ""
-    text = "".join(_shortened(entry, _MAX_ENTRY_BYTES) for entry in entries)
     causes, heading, own = text.rpartition(_HEADING)
     room_bytes = max(MAX_TRACEBACK_BYTES // 3, MAX_TRACEBACK_BYTES - len((heading + own).encode()))
     causes = _shortened(causes, room_bytes)
     return causes + _shortened(heading + own, MAX_TRACEBACK_BYTES - len(causes.encode()))
+
+
+def _formatted(error: BaseException) -> str:
+    """Return the text of `traceback.format_exception`, with each entry shortened."""
+    text = ""
+    link = ""
+    seen = set()
+    current: BaseException | None = error
+    while current is not None and id(current) not in seen:
+        if isinstance(current, BaseExceptionGroup | SyntaxError) or hasattr(current, "__notes__"):
+            return _joined(traceback.format_exception(error))
+        seen.add(id(current))
+        text = _stack(current.__traceback__) + _last_line(current) + link + text
+        if current.__cause__ is not None:
+            current = current.__cause__
+            link = _AFTER_CAUSE
+        else:
+            current = None if current.__suppress_context__ else current.__context__
+            link = _AFTER_CONTEXT
+    return text
+
+
+def _stack(first: TracebackType | None) -> str:
+    if first is None:
+        return ""
+    places: list[object] = []
+    entry: TracebackType | None = first
+    while entry is not None:
+        code = entry.tb_frame.f_code
+        places += (code.co_filename, code, entry.tb_lasti)
+        entry = entry.tb_next
+    key = tuple(places)
+    if (text := _stacks.get(key)) is None:
+        if len(_stacks) >= _MAX_STACKS:
+            _stacks.clear()
+        text = _stacks[key] = _HEADING.lstrip() + _joined(traceback.format_tb(first))
+    return text
+
+
+def _last_line(error: BaseException) -> str:
+    try:
+        message = str(error)
+    except Exception:  # noqa: BLE001 a user-defined __str__ can raise anything
+        message = "<exception str() failed>"
+    line = _name_of(type(error)) + (message and f": {message}") + "\n"
+    return _shortened(line, _MAX_ENTRY_BYTES)
+
+
+def _name_of(kind: type[BaseException]) -> str:
+    module = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
+    return module + kind.__qualname__
+
+
+def _joined(entries: list[str]) -> str:
+    return "".join(_shortened(entry, _MAX_ENTRY_BYTES) for entry in entries)
 
 
 def overflow_of(reason: str) -> str:

@@ -13,17 +13,17 @@ from msgspec.structs import replace
 from ringlog.broker.groups.state.ledger import CopySequence, DeadLetterState
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
-from ringlog.storage.records.batch import HEADER_SIZE, iter_batches
+from ringlog.storage.records.batch import HEADER_SIZE, check_batch, iter_batches
 from ringlog.storage.records.codec import (
     MAX_HEADER_COUNT,
     EncodedRecords,
     Record,
-    decode_records,
     encode_body,
     record_size_bound,
 )
 from ringlog.storage.records.compression import CODEC_NAMES, FAST_CODEC
 from ringlog.storage.records.encoder import Header
+from ringlog.storage.records.lazy import decode_lazily
 from ringlog.storage.records.wrapped import WRAPPED_HEADER, wrap
 from ringlog.storage.types import Buffer
 
@@ -82,8 +82,7 @@ class DeadLetterBatch:
                     hint="the group rewinds automatically once the leader reports where its log "
                     "was truncated",
                 )
-            records = decode_records(frame, position, from_offset=offsets[0])
-            found: dict[int, Record] = {record.offset: record for record in records}
+            found = _records_at(frame, position, offsets)
             for offset in offsets:
                 if offset in found:
                     if not self._append(found[offset], header.codec, may_refuse=is_open):
@@ -160,3 +159,13 @@ class DeadLetterBatch:
             (PREFIX + "reason", why.reason.encode()),
             (PREFIX + "parked_ms", b"%d" % why.started_ms),
         )
+
+
+def _records_at(frame: Buffer, position: int, offsets: list[int]) -> dict[int, Record]:
+    """Return at least the records at these offsets, of those that the batch at `position` has."""
+    header = check_batch(frame, position, max_bytes=len(frame))
+    first = max(offsets[0], header.base_offset)
+    records = decode_lazily(Record, frame, position, header, from_offset=first)
+    if header.has_gaps:
+        return {record.offset: record for record in records}
+    return {offset: records[offset - first] for offset in offsets if offset >= first}

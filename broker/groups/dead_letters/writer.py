@@ -48,6 +48,10 @@ SLOW_RESPONSE_MS = 3_000
 """Time after which an unanswered request is reported as a failure, although it keeps waiting."""
 INITIAL_BACKOFF_MS = 100
 MAX_BACKOFF_MS = 5_000
+LINGER_MS = 100
+FEW_RECORDS = 200
+"""While records keep failing, fewer than this wait `LINGER_MS` for more. A batch costs as much as
+dozens of records."""
 COUNTER_BITS = 20
 RANDOM_BITS = 43
 MAX_PRODUCER_EPOCH = ONE_GROUP_EPOCH - 1
@@ -93,6 +97,28 @@ class DeadLetterWriter:
         self.rng = rng
         self._is_dropped = False
         self._copiers: dict[Key, tuple[_Copier, Task]] = {}
+        self._asking: dict[str, list[Pending[Response]]] = {}
+        """The copiers that wait for each outstanding request to the controller."""
+
+    def ask_controller(self, body: m.Message) -> Pending[Response]:
+        """Send a request, unless an equal one is outstanding.
+
+        Each partition of a topic needs the same change, which takes time for every partition.
+        """
+        key = repr(body)
+        answer: Pending[Response] = Pending()
+        waiting = self._asking.setdefault(key, [])
+        waiting.append(answer)
+
+        def on_done(response: Response) -> None:
+            for one in self._asking.pop(key):
+                one.complete(response)
+
+        if len(waiting) == 1:
+            self.client.request(
+                AT_CONTROLLER, body, (), timeout_ms=STEP_TIMEOUT_MS, on_done=on_done
+            )
+        return answer
 
     def start(
         self, source: DeadLetterSource, group_id: str, topic_uuid: bytes, partition: int
@@ -153,11 +179,23 @@ class _Copier:
                 await self._copy(letters)
             except RinglogError as error:
                 self._report(error)
-                slept: Pending[None] = Pending()
-                await self._wait(slept, backoff_ms, partial(slept.complete, None))
+                await self._sleep(backoff_ms)
                 backoff_ms = min(2 * backoff_ms, MAX_BACKOFF_MS)
             else:
                 self.failure, backoff_ms = None, INITIAL_BACKOFF_MS
+                if self._is_keeping_up(letters):
+                    await self._sleep(LINGER_MS)
+
+    def _is_keeping_up(self, copied: DeadLetters) -> bool:
+        """Return True if a few more records have failed, all of them during the last copy."""
+        following = self._source.pending(*self._key)
+        if following is None or len(following.failures) >= FEW_RECORDS:
+            return False
+        return following.failures.keys().isdisjoint(copied.failures)
+
+    async def _sleep(self, time_ms: int) -> None:
+        slept: Pending[None] = Pending()
+        await self._wait(slept, time_ms, partial(slept.complete, None))
 
     async def _copy(self, letters: DeadLetters) -> None:
         """Finish at least one of the records, or raise RinglogError."""
@@ -242,7 +280,8 @@ class _Copier:
         return CopySequence(self._producer_id, self._epoch, 0)
 
     async def _ask_controller(self, body: m.Message, action: str) -> None:
-        if error := (await self._request(AT_CONTROLLER, body)).error:
+        response = await self._response(AT_CONTROLLER, self._writer.ask_controller(body))
+        if error := response.error:
             raise reworded(error, about=f"cannot {action}")
 
     async def _request(
@@ -252,6 +291,9 @@ class _Copier:
         self._writer.client.request(
             route, body, frames, timeout_ms=STEP_TIMEOUT_MS, on_done=answer.complete
         )
+        return await self._response(route, answer)
+
+    async def _response(self, route: Route, answer: Pending[Response]) -> Response:
         return await self._wait(answer, SLOW_RESPONSE_MS, lambda: self._report(_slow_error(route)))
 
     async def _on_worker(self, letters: DeadLetters, what: str, job: Callable[[], T]) -> T:

@@ -2,12 +2,13 @@
 
 import logging
 import os
+import traceback
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer
-from ringlog.client.group.failure_reasons import MAX_TRACEBACK_BYTES
+from ringlog.client import Admin, BatchProducer, RejectRecord
+from ringlog.client.group.failure_reasons import MAX_TRACEBACK_BYTES, traceback_of
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.consumer_group import GROUP, TOPIC, member
@@ -76,3 +77,26 @@ def test_record_is_dead_lettered_without_a_traceback_that_does_not_fit(tmp_path)
             producer.send(TOPIC, os.urandom(63_000))
         (letter,) = dead_letters(broker, raised())
     assert (letter.reason[:10], letter.traceback) == ("ValueError", "")
+
+
+def fail_twice(link, number):
+    try:
+        descend(number % 2, KeyError(number))
+    except KeyError as first:
+        second = RejectRecord(f"order {number}")
+        if link == "note":
+            first.add_note("a note")
+        if link == "cycle":
+            first.__cause__ = second
+        causes = {"cause": first, "hidden": None, "unraised": OSError()}
+        if link in causes:
+            raise second from causes[link]
+        descend(0, second)
+
+
+@pytest.mark.parametrize("link", ["cause", "context", "hidden", "unraised", "cycle", "note"])
+def test_remembered_frames_give_the_text_that_python_prints(link):
+    for number in range(4):
+        with pytest.raises(RejectRecord) as raised:
+            fail_twice(link, number)
+        assert traceback_of(raised.value) == "".join(traceback.format_exception(raised.value))

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from ringlog.broker.groups.dead_letters.writer import (
     INITIAL_BACKOFF_MS,
+    LINGER_MS,
     MAX_BACKOFF_MS,
     SLOW_RESPONSE_MS,
     _Copier,
@@ -121,6 +122,47 @@ def test_records_with_different_reasons_share_one_write():
             ("ringlog.dlq.reason", b"bad %d" % offset),
             ("ringlog.dlq.parked_ms", b"%d" % copy.timestamp),
         )
+
+
+def test_records_that_keep_failing_share_their_writes():
+    world = World()
+    writes = []
+    world.tamper[m.ProduceRequest] = lambda _body, forward, _answer: writes.append(forward)
+    world.reject([0])
+    world.reject([2])
+    world.tamper.clear()
+    writes[0]()
+    for offset in range(4, 30, 2):
+        world.reject([offset])
+    world.bench.advance(LINGER_MS)
+    assert [header.record_count for header in world.writes] == [1, 14]
+    assert world.copied() == list(range(0, 30, 2))
+
+
+def test_all_partitions_wait_for_one_request_to_create_their_topic():
+    bench, client, topic_uuid = group_broker(8)
+    for partition in range(8):
+        fill(bench, 1, partition)
+    user = ScriptedMember(bench)
+    user.join()
+    user.begin()
+    held = []
+    send = client.request
+
+    def request(route, body, *arguments, **options):
+        if isinstance(body, g.PrepareGroupRequest):
+            held.append(lambda: send(route, body, *arguments, **options))
+        else:
+            send(route, body, *arguments, **options)
+
+    client.request = request
+    for partition in range(8):
+        failed = [g.Failure(0, 1, g.REJECT, -1, "bad", 1)]
+        assert user.settle(topic_uuid, [], failed, partition=partition).error is None
+    (prepare,) = held
+    prepare()
+    bench.advance(MAX_BACKOFF_MS)
+    assert [len(records_of(bench, DLQ, partition)) for partition in range(8)] == [1] * 8
 
 
 def test_no_batch_gets_the_epoch_of_a_one_group_redrive():
