@@ -29,6 +29,7 @@ import msgspec
 from crc32c import crc32c
 
 from ringlog.client.protocol.mirror import GroupProgress, is_being_restored
+from ringlog.client.protocol.offset_gaps import count_records, gaps_in
 from ringlog.registry.access import DEAD_LETTER_OPERATIONS, AccessState
 from ringlog.storage.errors import DamagedState, StorageError
 from ringlog.storage.state.transaction_state import TransactionState
@@ -206,7 +207,12 @@ class TopicBackup(msgspec.Struct, frozen=True):
     @property
     def offsets(self) -> int:
         """The number of offsets to restore. Compaction and transactions leave some empty."""
-        return sum(self.ends) - sum(one.start for one in self.done.partitions) if self.done else 0
+        gaps = gaps_in(self.config)
+        rows = zip(self.done.partitions if self.done else (), self.ends, strict=False)
+        return sum(
+            count_records(gaps.get(number, ()), row.start, end)
+            for number, (row, end) in enumerate(rows)
+        )
 
     @property
     def is_being_restored(self) -> bool:

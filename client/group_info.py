@@ -10,6 +10,7 @@ from typing import Self
 import msgspec
 
 from ringlog.client.protocol.group_admin import DescribeGroupResponse, GroupPartition, GroupRow
+from ringlog.client.protocol.offset_gaps import Gaps, count_records
 from ringlog.client.record import Record
 from ringlog.storage.records.wrapped import WRAPPED_HEADER, unwrap
 from ringlog.storage.shell import shell_command
@@ -124,13 +125,17 @@ class GroupProgress(msgspec.Struct, frozen=True):
     """The offsets from `high_watermark` on that wait for a transaction. They count as lag."""
     suspects: int = 0
     """The number of unfinished records among which the group searches for a poison record."""
+    gaps: Gaps = ()
+    """The ranges of offsets that restores and forced promotions have left unused."""
 
     @property
     def lag(self) -> int:
         """The number of records from the committed offset to the end, or -1 if unknown."""
         if self.high_watermark < 0:
             return -1
-        return self.high_watermark + self.held_back - max(self.committed, self.log_start)
+        start = max(self.committed, self.log_start)
+        end = self.high_watermark + self.held_back
+        return count_records(self.gaps, start, end) if start <= end else end - start
 
     @classmethod
     def of(cls, row: GroupPartition) -> Self:
@@ -154,6 +159,7 @@ class GroupProgress(msgspec.Struct, frozen=True):
             row.rewound,
             row.held_back,
             row.suspects,
+            row.gaps,
         )
 
 

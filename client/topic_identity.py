@@ -7,7 +7,8 @@ A restored or imported topic lists its ancestors, with the offsets up to which t
 
 from itertools import dropwhile
 
-from ringlog.client.protocol.ancestors import ancestors_of, unused_offsets
+from ringlog.client.protocol.ancestors import ancestors_of
+from ringlog.client.protocol.offset_gaps import count_records, find_gaps
 from ringlog.client.topic_info import TopicInfo
 
 
@@ -18,6 +19,7 @@ class QueueIdentity:
         self._own_id = topic.topic_uuid.hex()
         self._promotions = () if topic.lineage is None else topic.lineage.promotions
         self._ancestors = ancestors_of(topic.config)
+        self._gaps = find_gaps(self._ancestors, self._promotions)
         self.id = self._own_id if topic.lineage is None else topic.lineage.origin
         self.epoch = max((promotion.epoch for promotion in self._promotions), default=0)
 
@@ -31,15 +33,14 @@ class QueueIdentity:
 
     def count_below(self, bucket: int, offset: int) -> int:
         """Return the number of records that were put before an offset."""
-        gaps = unused_offsets(self._ancestors, bucket)
-        return offset - sum(len(range(gap.start, min(gap.stop, offset))) for gap in gaps)
+        return count_records(self._gaps.get(bucket, ()), 0, offset)
 
     def offset_after(self, bucket: int, count: int) -> int:
         """Return the offset of the record that follows the first `count` records."""
         offset = count
-        for gap in unused_offsets(self._ancestors, bucket):
-            if offset >= gap.start:
-                offset += len(gap)
+        for start, end in self._gaps.get(bucket, ()):
+            if offset >= start:
+                offset += end - start
         return offset
 
     def surviving(self, bucket: int, offset: int, stored_id: object, epoch: int | None) -> int:

@@ -12,8 +12,10 @@ from typing import Self
 import msgspec
 
 from ringlog.client.errors import RinglogError, error_from
+from ringlog.client.protocol.ancestors import ancestors_of
 from ringlog.client.protocol.messages import DescribeTopicResponse
 from ringlog.client.protocol.mirror import Lineage
+from ringlog.client.protocol.offset_gaps import Gaps, count_records, find_gaps
 
 NO_SPACE = "its disk is below the reserve: it may fall behind"
 """The condition of a replica whose broker is low on disk space."""
@@ -80,6 +82,12 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     """If the topic is tiered, the first offset on disk. `size_bytes` counts from there."""
     remote_bytes: int = 0
     """The size of its history in the object store, which includes uploaded local records."""
+    gaps: Gaps = ()
+    """The ranges of offsets that restores and forced promotions have left unused."""
+
+    def records_before(self, offset: int) -> int:
+        """Count the offsets from `log_start` up to `offset`, without the `gaps`."""
+        return count_records(self.gaps, self.log_start, offset)
 
 
 class TopicInfo(msgspec.Struct, frozen=True):
@@ -107,6 +115,8 @@ class TopicInfo(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, found: DescribeTopicResponse) -> Self:
         """Convert from the wire message."""
+        promotions = found.lineage.promotions if found.lineage else ()
+        gaps = find_gaps(ancestors_of(found.config), promotions)
         return cls(
             found.name,
             found.topic_uuid,
@@ -130,6 +140,7 @@ class TopicInfo(msgspec.Struct, frozen=True):
                     row.held_back,
                     row.local_start,
                     row.remote_bytes,
+                    gaps.get(row.partition, ()),
                 )
                 for row in found.partitions
             ),

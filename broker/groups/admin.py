@@ -249,6 +249,7 @@ def _partition(
         rewound=ledger.rewound,
         held_back=context.ends.held_back(key),
         suspects=_count_suspects(ledger),
+        gaps=context.gaps(name, key[1]),
     )
 
 

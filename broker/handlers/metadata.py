@@ -55,6 +55,7 @@ from ringlog.client.protocol.messages import (
     TopicMetadata,
 )
 from ringlog.client.protocol.mirror import lineage_of
+from ringlog.client.protocol.offset_gaps import Gaps, gaps_in
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_plain_name, owner_of
 from ringlog.registry.access import Operation
 from ringlog.registry.interface import NO_BROKER
@@ -361,7 +362,11 @@ class _Wait:
 
 
 def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:
-    rows = [_partition(number, leader, topic) for number, leader in enumerate(leaders)]
+    gaps = gaps_in(topic.config)
+    rows = [
+        _partition(number, leader, topic, gaps.get(number, ()))
+        for number, leader in enumerate(leaders)
+    ]
     limit_bytes = max_batch_bytes_of(topic.config)
     lineage = lineage_of(topic.config)
     dead_letter_of = topic.config.get(DEAD_LETTER_OF, "")
@@ -371,11 +376,11 @@ def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:
     )
 
 
-def _partition(number: int, leader: Leader, topic: TopicInfo) -> PartitionMetadata:
+def _partition(number: int, leader: Leader, topic: TopicInfo, gaps: Gaps) -> PartitionMetadata:
     info = leader.error.info() if leader.error is not None else None
     replicas = list(topic.partitions[number].replicas)
     assert info is None or leader.broker_id == NO_BROKER, "a partition with an error has no leader"
-    return PartitionMetadata(number, leader.broker_id, leader.leader_epoch, replicas, info)
+    return PartitionMetadata(number, leader.broker_id, leader.leader_epoch, replicas, info, gaps)
 
 
 FORWARD_TIMEOUT_MS = AUTO_CREATE_MS - 100

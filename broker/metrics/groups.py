@@ -26,6 +26,7 @@ from ringlog.client.network.partition_read import partition_read
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.messages import FetchPartition, FetchResponse
+from ringlog.client.protocol.offset_gaps import Gaps, count_records, gaps_within
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.records.batch import iter_batches
@@ -58,6 +59,12 @@ class _Progress(NamedTuple):
     is_shared: bool = False
     is_idle: bool = False
     """True for an idle group, of which only the losses are reported."""
+    gaps: Gaps = ()
+
+    def count_unfinished(self, start: int, end: int) -> int:
+        """Return the number of unfinished records in [start, end)."""
+        count = self.finished.count_pending
+        return count(start, end) - sum(count(*gap) for gap in gaps_within(self.gaps, start, end))
 
 
 class _Oldest(NamedTuple):
@@ -96,16 +103,20 @@ class GroupSampler:
         for row in rows:
             if (found := ends.get(row.key)) is None:
                 continue
-            unfinished = row.finished.count_pending(*found)
+            unfinished = row.count_unfinished(*found)
             if row.is_redrive:
                 add("dead_letters_pending", row.labels, unfinished)
                 continue
             start = max(row.finished.committed, found.log_start)
             if row.is_unread:
-                add("group_lost_records_total", row.labels, row.finished.count_pending(0, start))
+                add("group_lost_records_total", row.labels, row.count_unfinished(0, start))
             if row.is_idle:
                 continue
-            add("group_lag_records", row.labels, max(0, found.high_watermark - start))
+            add(
+                "group_lag_records",
+                row.labels,
+                count_records(row.gaps, start, found.high_watermark),
+            )
             add("group_unacked_records", row.labels, unfinished)
             if unfinished:
                 oldest.append((row, start))
@@ -299,6 +310,7 @@ def _group_progress(
                 is_redrive=False,
                 is_unread=is_unread,
                 is_shared=is_shared,
+                gaps=coordinator.gaps(name, number),
             )
 
 
@@ -319,7 +331,14 @@ def _idle_progress(
             add("group_lost_records_total", labels, lost[key])
             finished = RedrivenOffsets(row.committed, row.settled)
             yield _Progress(
-                labels, name, key, finished, is_redrive=False, is_unread=True, is_idle=True
+                labels,
+                name,
+                key,
+                finished,
+                is_redrive=False,
+                is_unread=True,
+                is_idle=True,
+                gaps=coordinator.gaps(name, key[1]),
             )
 
 

@@ -13,6 +13,7 @@ from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.client.errors import PartitionDamaged
+from ringlog.client.protocol.offset_gaps import count_records, gaps_in
 from ringlog.registry.model import TopicState
 
 CATCH_UP_S = 0.5
@@ -33,17 +34,19 @@ class _Behind(NamedTuple):
 def partition_samples(context: Context, core: BrokerCore, reactor: ReactorCalls) -> list[Sample]:
     """Return all samples except those of requests and groups. Blocks the calling thread."""
     behind: list[_Behind] = []
-    samples = reactor.scan(chain(_topics(core, behind), _broker(context, core)))
+    samples = reactor.scan(chain(_topics(context, core, behind), _broker(context, core)))
     if behind:
         threading.Event().wait(CATCH_UP_S)
     still_behind = reactor.scan(map(_is_still_behind, behind))
     return [*samples, Sample("partitions_under_replicated", sum(still_behind))]
 
 
-def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
+def _topics(context: Context, core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
     """Yield the samples of the local replicas, and add those with slow followers to `behind`."""
     hosted = led = damaged = 0
     for topic in list(core.partitions.topics.values()):
+        stored = context.registry.view().topics.get(topic.name)
+        gaps = gaps_in(stored.config if stored else {})
         records = size_bytes = remote_bytes = waiting_bytes = waited_ms = 0
         for slot in list(topic.slots.values()):
             hosted += 1
@@ -51,7 +54,8 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
             partition = slot.partition
             if partition is not None and partition.closed_by is None and partition.is_leader:
                 led += 1
-                records += max(0, partition.high_watermark - partition.first_offset)
+                unused = gaps.get(partition.key.partition, ())
+                records += count_records(unused, partition.first_offset, partition.high_watermark)
                 size_bytes += partition.log.size_bytes
                 if (history := partition.settings.history) is not None:
                     remote_bytes += history.row(partition.key.partition).size_bytes

@@ -12,6 +12,7 @@ from ringlog.client.health import Health, dated
 from ringlog.client.metrics import ConsumerMetrics
 from ringlog.client.network.engine import forked_error, monotonic_ms, wall_ms
 from ringlog.client.network.requests import LEADER_CHECK_MS
+from ringlog.client.protocol.offset_gaps import count_records
 
 
 def current_health(parts: ConsumerParts) -> Health:
@@ -42,8 +43,9 @@ def current_metrics(parts: ConsumerParts, positions: Positions) -> ConsumerMetri
     counts = sum((one.counts for one in parts.fetchers), Counter[str]())
     counts.update(core.coordinator.ack_counts if core else {})
     counts["buffer_used_bytes"] = sum(one.buffered_bytes for one in parts.fetchers)
+    gaps = parts.client.network.metadata.gaps
     lag = {
-        one: max(0, state.high_watermark + state.held_back - positions.of(state))
+        one: count_records(gaps(*one), positions.of(state), state.high_watermark + state.held_back)
         for one, state in ({} if core and core.is_shared else parts.fetcher.states).items()
         if NO_OFFSET not in {state.position, state.high_watermark}
     }

@@ -46,15 +46,6 @@ def ancestors_of(config: Mapping[str, str]) -> tuple[Ancestor, ...]:
         raise ValueError(str(error)) from None
 
 
-def unused_offsets(ancestors: Sequence[Ancestor], partition: int) -> list[range]:
-    """Return the gaps that restores have left in a partition, in ascending order."""
-    return [
-        range(one.ends[partition], one.ends[partition] + one.gap)
-        for one in ancestors
-        if one.gap and partition < len(one.ends)
-    ]
-
-
 def ancestors_setting(ancestors: Sequence[Ancestor]) -> str:
     """Return the stored form of as many of the latest ancestors as fit."""
     short = [replace(one, promotions=shortened(one.promotions, kept=0)) for one in ancestors]

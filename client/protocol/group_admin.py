@@ -82,6 +82,8 @@ class GroupPartition(Message):
     """The offsets from `high_watermark` on that wait for an unfinished transaction."""
     suspects: Int64 = 0
     """Unfinished records among which the group searches for a poison record."""
+    gaps: tuple[tuple[Int64, Int64], ...] = ()
+    """The ranges of offsets that restores and forced promotions have left unused."""
 
 
 class DescribeGroupResponse(Message):

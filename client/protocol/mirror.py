@@ -107,6 +107,10 @@ class Promotion(msgspec.Struct, frozen=True, array_like=True):
     """The promoted site's cluster id. It tells two promotions to the same epoch apart."""
     is_drained: bool = False
     """Whether the former primary was stopped, and had no record beyond `ends`."""
+    gap: Int64 = 0
+    """The number of offsets that were left unused after each of `ends`."""
+    without_gap: tuple[Int64, ...] = ()
+    """The partitions that could not be given the gap."""
 
     def end_of(self, partition: int) -> int:
         """Return a partition's end offset, or 0 if it had not been copied."""
@@ -293,6 +297,8 @@ class MirrorAppendRequest(Message):
 
     site_epoch: Int64
     partitions: list[MirrorPartition]
+    leaves_gaps: bool = False
+    """For a site that is being promoted: leave the offsets up to each `next_offset` unused."""
 
 
 class MirrorResult(Message):

@@ -43,7 +43,7 @@ class LogStore(Store):
 
     @cached_property
     def identity(self) -> QueueIdentity:
-        """Converts between offsets and counts, which differ after a restore with an offset gap."""
+        """Converts between offsets and counts, which differ after a restore or a failover."""
         return QueueIdentity(self.topic)
 
     async def append(self, buckets: Sequence[int], rows: Sequence[Row]) -> None:

@@ -48,14 +48,14 @@ def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], No
     rows = [row for row in chosen if row.high_watermark >= 0]
     positions = {row.partition: row.high_watermark for row in rows}
     positions |= parse_offsets(visit.text("cursor"))
-    total = sum(row.high_watermark - row.log_start for row in rows)
+    total = sum(row.records_before(row.high_watermark) for row in rows)
     found: list[browse.Preview] = []
     # A search that paused in a hidden tab continues with its counts.
     examined = visit.number("examined") or 0
     matches = visit.number("matches") or 0
 
     def report(end: str = "") -> dict[str, object]:
-        left = sum(max(0, positions[row.partition] - row.log_start) for row in rows)
+        left = sum(row.records_before(positions[row.partition]) for row in rows)
         html = TEMPLATES.get_template("tail_rows.html").render(records=found)
         found.clear()
         counts = f"{matches:,} found among {examined:,} searched"

@@ -4,6 +4,7 @@ from msgspec import structs
 
 from ringlog.client.errors import MirrorConflict, reworded
 from ringlog.client.protocol.mirror import LINEAGE_SETTING, Lineage, Promotion, as_setting
+from ringlog.client.protocol.offset_gaps import MAX_TOTAL_GAP
 from ringlog.client.protocol.promotions import missed_by_either, shortened
 from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.topic_limits import SHORT_SETTING_LENGTH
@@ -32,7 +33,7 @@ def check_room(client: SiteClient, survey: Survey, *, is_forced: bool = False) -
     for topic, lineage in survey.mirrored():
         rows = (survey.partitions.get((topic.name, n)) for n in range(topic.partitions))
         ends = tuple(GROWTH * row.log_end if row else 0 for row in rows)
-        latest = Promotion(survey.record.epoch + 1, ends, survey.cluster_id)
+        latest = Promotion(survey.record.epoch + 1, ends, survey.cluster_id, gap=MAX_TOTAL_GAP)
         length = len(as_setting(promoted(lineage, latest)))
         if length > SHORT_SETTING_LENGTH:
             unchanged: dict[str, str | None] = {LINEAGE_SETTING: topic.config[LINEAGE_SETTING]}

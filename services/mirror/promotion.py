@@ -5,7 +5,7 @@
 2. The target stops accepting copies, which fixes its end offsets. Group progress is copied once
    more.
 3. The arbiter, if there is one, learns of the new primary, and the end offsets are recorded in each
-   topic's lineage.
+   topic's lineage. Unless the source was drained, each partition then gets an offset gap.
 4. The target becomes the primary in the next epoch, and a source that responds becomes its standby.
 
 Only the last step makes anything writable, so an interrupted promotion can simply be repeated.
@@ -15,6 +15,8 @@ import threading
 from contextlib import closing, suppress
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ringlog.broker.config.broker import ConfigError
 from ringlog.client.errors import (
     AuthenticationFailed,
@@ -22,6 +24,7 @@ from ringlog.client.errors import (
     NotAuthorized,
     RinglogError,
     reworded,
+    some_of,
 )
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.protocol.mirror import Promotion, Site, lineage_of
@@ -32,6 +35,7 @@ from ringlog.services.mirror.drain import Drain
 from ringlog.services.mirror.failback import set_aside
 from ringlog.services.mirror.groups import GroupCopier
 from ringlog.services.mirror.lineages import check_room, follows_directly, promoted
+from ringlog.services.mirror.offset_gaps import gap_for, write_gaps
 from ringlog.services.mirror.pairing import DEMOTED, Options, check_pair, is_partner, join
 from ringlog.services.mirror.records import Route
 from ringlog.services.mirror.replication import Progress
@@ -107,6 +111,7 @@ class Promoter:
         """Promote once. Raises MirrorConflict if the target has changed since survey `there`."""
         source, target, site = self._source, self._target, there.record
         drain, rival = None, None
+        needs_gaps = site.role != "primary"  # a primary has given out its next offsets itself
         if site.role == "primary" and not self._force:
             return None
         if self._force:  # a planned switch checks when the target has all topics
@@ -134,7 +139,9 @@ class Promoter:
         epoch = recorded or epoch
         left_behind = drain.left_behind if drain else []
         is_drained = is_done and not left_behind
-        self._record_ends(there, epoch, is_drained=is_drained)
+        self._record_ends(
+            there, epoch, is_drained=is_drained, needs_gaps=needs_gaps and not is_drained
+        )
         site = target.alter(
             site, role="primary", epoch=epoch, peer="", needs_lease=False, may_take_over=False
         )
@@ -229,14 +236,50 @@ class Promoter:
                 return
         log.warning("the last progress of some groups was not copied; they will repeat records")
 
-    def _record_ends(self, there: Survey, epoch: int, *, is_drained: bool) -> None:
-        requests = []
+    def _record_ends(
+        self, there: Survey, epoch: int, *, is_drained: bool, needs_gaps: bool
+    ) -> None:
+        """Store each topic's promotion, and then write its gap."""
+        promotions = {}
         for topic, lineage in there.mirrored():
             rows = [there.partitions.get((topic.name, n)) for n in range(topic.partitions)]
             ends = tuple(row.high_watermark if row else 0 for row in rows)
             # The end of a partition without a leader is unknown, so the 0 may cut readers short.
             latest = Promotion(epoch, ends, there.cluster_id, is_drained and all(rows))
-            requests.append(set_lineage(there.record, topic, promoted(lineage, latest)))
+            last = lineage.promotions[-1] if lineage.promotions else None
+            if (
+                last
+                and last.gap
+                and last.site == there.cluster_id
+                and last.epoch > there.record.epoch
+            ):
+                # An interrupted promotion may have written its gap, which `ends` would include.
+                latest = replace(last, epoch=epoch)
+            elif needs_gaps and (gap := gap_for(topic, lineage, there)):
+                unknown = tuple(number for number, row in enumerate(rows) if row is None)
+                latest = replace(latest, gap=gap, without_gap=unknown)
+            promotions[topic.name] = latest
+        self._store(there, promotions)
+        corrected: dict[str, Promotion] = {}
+        for name, number in sorted(write_gaps(self._target, there, promotions)):
+            one = promotions[name]
+            corrected[name] = promotions[name] = replace(
+                one, without_gap=(*one.without_gap, number)
+            )
+        self._store(there, corrected)
+        if names := [f"{name}-{n}" for name, one in promotions.items() for n in one.without_gap]:
+            log.warning(
+                "new records may reuse the offsets of uncopied records in %s, whose leaders are "
+                "down, have a full disk or run release 0.11.0",
+                some_of(names),
+            )
+
+    def _store(self, there: Survey, promotions: dict[str, Promotion]) -> None:
+        requests = [
+            set_lineage(there.record, topic, promoted(lineage, promotions[topic.name]))
+            for topic, lineage in there.mirrored()
+            if topic.name in promotions
+        ]
         for error in self._target.change_topics(requests).values():
             raise error
 

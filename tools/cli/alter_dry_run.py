@@ -97,7 +97,7 @@ class Alteration:
                 cuts[row.partition] = row.high_watermark + row.held_back
             elif self._ends_tiering():
                 cuts[row.partition] = max(cuts[row.partition], row.local_start or 0)
-        count = sum(cuts[row.partition] - row.log_start for row in before.partitions)
+        count = sum(row.records_before(cuts[row.partition]) for row in before.partitions)
         yield f"would delete up to about {count} of {counted(records_in(before) or 0, 'record')}"
         if note := size_note(before, limits):
             yield Note(note)

@@ -50,9 +50,7 @@ def records_in(topic: TopicInfo) -> int | None:
     """Count a topic's records by their offsets. Return None if a partition is unavailable."""
     if any(row.log_start < 0 for row in topic.partitions):
         return None
-    return sum(
-        max(0, row.high_watermark + row.held_back - row.log_start) for row in topic.partitions
-    )
+    return sum(row.records_before(row.high_watermark + row.held_back) for row in topic.partitions)
 
 
 def dead_letter_topics(servers: str | None) -> dict[str, Owner]:

@@ -7,6 +7,7 @@
   The standby thus recognizes a batch that its producer sends again after a failover.
 - Offsets that the source no longer has become a gap. In an empty log they move the log start.
 - A result is sent when the log end that it names is committed.
+- A site that is being promoted takes only the gaps of its promotion.
 - An import appends in the same way on any site, to a topic whose `import.source` it names.
 """
 
@@ -93,17 +94,12 @@ class MirrorAppendHandler:
         self, request: MirrorAppendRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
         """Append each partition's batches, and respond with the committed log ends."""
-        site = self._guard.current()
         rows, results = request.partitions, dict[int, MirrorResult]()
         if request.site_epoch == IMPORTING and len(rows) == 1:
             find, reply = self._find_imported, _ImportReply(reply, self._guard, rows[0].topic)
-        elif site is not None and site.role == "standby" and site.epoch == request.site_epoch:
-            find = self._find
         else:
-            raise MirrorConflict(
-                f"this site is not a standby in epoch {request.site_epoch}",
-                hint="see ringlog mirror status",
-            )
+            self._check_role(request)
+            find = self._find
         if not rows or any(not UNKNOWN <= row.frame < len(frames) for row in rows):
             raise InvalidRequest("the request has no partitions, or refers to a missing frame")
 
@@ -124,9 +120,37 @@ class MirrorAppendHandler:
             parts = frames[row.frame : row.frame + row.frame_count] if row.frame >= 0 else []
             data = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
             try:
-                self._copy(find(row), row, data, share, now_ms, partial(finish, index))
+                if request.leaves_gaps:
+                    self._leave_gap(find(row), row.next_offset, now_ms, partial(finish, index))
+                else:
+                    self._copy(find(row), row, data, share, now_ms, partial(finish, index))
             except (BrokerError, StorageError) as error:
                 finish(index, UNKNOWN, broker_error(error))
+
+    def _check_role(self, request: MirrorAppendRequest) -> None:
+        site = self._guard.current()
+        role = "switching" if request.leaves_gaps else "standby"
+        if site is None or site.role != role or site.epoch != request.site_epoch:
+            what = "being promoted" if request.leaves_gaps else "a standby"
+            raise MirrorConflict(
+                f"this site is not {what} in epoch {request.site_epoch}",
+                hint="see ringlog mirror status",
+            )
+
+    def _leave_gap(
+        self,
+        partition: Partition,
+        gap_end: int,
+        now_ms: int,
+        finish: Callable[[int, BrokerError | None], None],
+    ) -> None:
+        partition.check_leads()
+        try:
+            self._append_gap(partition, gap_end, now_ms, is_lost=False)
+        finally:
+            partition.pump()
+        end = partition.log.end.offset
+        partition.await_commit(Position(end, 0), _Then(partial(finish, end)))
 
     def _copy(
         self,

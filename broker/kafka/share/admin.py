@@ -29,6 +29,7 @@ from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.messages import (
     Done,
 )
+from ringlog.client.protocol.offset_gaps import count_records
 from ringlog.registry.access import Operation, Resource
 
 UNKNOWN_LAG = -1
@@ -140,7 +141,9 @@ async def _lags(call: Call, group_id: str) -> dict[tuple[str, int], int]:
             start = max(ledger.committed, row.log_start)
             end = max(start, row.high_watermark + row.held_back)
             unfinished = ledger.settled.gaps(start, end)
-            lags[row.topic, row.partition] = sum(last - first for first, last in unfinished)
+            lags[row.topic, row.partition] = sum(
+                count_records(row.gaps, *one) for one in unfinished
+            )
     return lags
 
 

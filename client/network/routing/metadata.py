@@ -21,6 +21,7 @@ from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo, UnknownPart
 from ringlog.client.network.paths import Paths
 from ringlog.client.protocol.messages import MetadataResponse, TopicMetadata
 from ringlog.client.protocol.mirror import Promotion
+from ringlog.client.protocol.offset_gaps import Gaps
 
 NO_LEADER = -1
 NO_CONTROLLER = -1
@@ -42,6 +43,7 @@ class PartitionView(msgspec.Struct, frozen=True, gc=False):
     leader_epoch: int
     replicas: tuple[int, ...]
     error: ErrorInfo | None = None
+    gaps: Gaps = ()
 
 
 class TopicView(NamedTuple):
@@ -146,6 +148,12 @@ class MetadataCache:
     def topic(self, name: str) -> TopicView | None:
         """Return the cached topic, or None."""
         return self._topics.get(name)
+
+    def gaps(self, topic: str, partition: int) -> Gaps:
+        """Return the offsets that a partition has left unused, as far as they are known."""
+        view = self._topics.get(topic)
+        is_known = view is not None and 0 <= partition < len(view.partitions)
+        return view.partitions[partition].gaps if view and is_known else ()
 
     def missing(self, name: str) -> ErrorInfo | None:
         """Return the UNKNOWN_TOPIC error if the topic was last reported missing, or None."""
@@ -306,7 +314,7 @@ class MetadataCache:
         same = old is not None and old.topic_uuid == topic.topic_uuid
         before = old.partitions if old is not None and same else ()
         partitions = [
-            PartitionView(row.leader, row.leader_epoch, tuple(row.replicas), row.error)
+            PartitionView(row.leader, row.leader_epoch, tuple(row.replicas), row.error, row.gaps)
             for row in sorted(topic.partitions, key=_NUMBER)
         ]
         for index, view in enumerate(before):

@@ -35,7 +35,10 @@ class Site:
         assert main(list(map(str, words))) == 0
         return json.loads(self._capfd.readouterr().out)
 
-    def restore(self, broker, *options, code=0):
+    def restore(self, broker, *options, code=0, gap=0):
+        """Restore with the source's end offsets, or with `gap=None` leave the default gap."""
+        if gap is not None and "--offset-gap" not in options:
+            options += ("--offset-gap", gap)
         found, text = self.run("restore", "--from", self.url, "--target", broker.address, *options)
         assert found == code, text
         return " ".join(text.split())

@@ -105,6 +105,7 @@ def check_restore(site, capfd, expected, name):
     verified = site.run("backup", "verify", "--from", site.url, "--json")[1]
     with site.target(name) as target, Admin(target.address) as admin:
         words = ["restore", "--from", site.url, "--target", target.address, "--json"]
+        words += ["--offset-gap", "0"]
         strict = main(words)
         capfd.readouterr()
         code = main([*words, "--skip-damaged"])

@@ -1,4 +1,4 @@
-"""`restore --offset-gap` keeps offsets that were stored elsewhere from pointing at new records."""
+"""The gap that a restore leaves keeps stored offsets from pointing at new records."""
 
 import asyncio
 
@@ -6,6 +6,7 @@ import confluent_kafka as ck
 import pytest
 
 from ringlog.client import Admin, Consumer
+from ringlog.client.protocol.offset_gaps import DAY_MS, MIN_GAP
 from ringlog.queue import PulsingBackend
 from tests.features.backup.conftest import contents
 from tests.features.kafka import share
@@ -13,10 +14,11 @@ from tests.features.kafka.clients import consumer_of
 from tests.features.kafka.wire import KafkaBroker
 from tests.features.mirror.test_queue import put_and_read
 from tests.features.queue.queues import rows
-from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.clients import fill, make_topic, read
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
-GAP = 100_000_000
+GAP = 10**10
+"""More than one batch, and more than one segment."""
 
 
 def work_off(broker, group_id, mode="ordered"):
@@ -39,18 +41,61 @@ def test_every_reader_gets_all_new_records(site, mode):
         work_off(source, "done", mode)
         site.now(source)
     with site.target() as target, Admin(target.address) as admin:
-        assert "--offset-gap" in site.restore(target)
         for _ in range(2):
-            assert "--offset-gap" not in site.restore(target, "--offset-gap", GAP)
-        assert admin.describe_group("done").partitions[0].lag == 0
+            site.restore(target, gap=None)
+        ((start, end),) = admin.describe_topic("t").partitions[0].gaps
+        assert (start, end - start >= MIN_GAP) == (3, True)
+        assert admin.describe_group("done").lag == 0
+        assert admin.describe_group("behind").lag == 1
         assert admin.count_dead_letters("t", "done") == 1
         fill(target.address, "t", 4)
-        new = list(range(GAP + 3, GAP + 7))
+        new = list(range(end, end + 4))
+        assert admin.describe_group("behind").lag == 5
         with Consumer(bootstrap_servers=target.address) as consumer:
             assert [one.offset for one in consumer.replay("t", start={0: 5})] == new
         assert work_off(target, "done", mode) == new
         assert work_off(target, "behind", mode) == [2, *new]
         assert work_off(target, "new", mode) == [1, 2, *new]
+
+
+def test_a_second_restore_of_a_checkpoint_starts_above_the_first(site, monkeypatch):
+    with site.source() as source:
+        make_topic(source.address, "t", 2)
+        saved_ms = site.now(source)["time_ms"]
+    last_offset = 1
+    for days in (0.1, 1, 3):
+        now_ms = saved_ms + int(days * DAY_MS)
+        monkeypatch.setattr("ringlog.archive.restore.wall_ms", lambda now_ms=now_ms: now_ms)
+        with site.target(f"after-{days}") as target:
+            site.restore(target, gap=None)
+            fill(target.address, "t", 2)
+            offsets = [row[1] for row in contents(target)[0]]
+            assert offsets[2] > last_offset + MIN_GAP
+            last_offset = offsets[3]
+            for mode in ("ordered", "shared"):
+                assert work_off(target, mode, mode) == offsets[1:]
+
+
+def test_counts_leave_the_gap_out_also_in_the_next_backup(site):
+    with site.source() as source, Admin(source.address) as admin:
+        make_topic(source.address, "t", 70)
+        site.now(source)
+        admin.delete_topic("t")
+        site.restore(source, "--topics", "t", gap=None)
+        fill(source.address, "t", 7)
+        assert (
+            "77 records" in site.run("topic", "delete", "t", "--dry-run", "-b", source.address)[1]
+        )
+        with Consumer(
+            "t", bootstrap_servers=source.address, auto_offset_reset="earliest"
+        ) as consumer:
+            read(consumer, 1)
+            consumer.seek_to_beginning()
+            assert list(consumer.lag().values()) == [77]
+            assert list(consumer.metrics().lag.values()) == [77]
+        site.now(source)
+    with site.target() as target:
+        assert "at most 77 records" in site.restore(target, "--dry-run", "--json")
 
 
 def test_a_later_checkpoint_is_not_lost_in_the_gap(site):
@@ -62,6 +107,7 @@ def test_a_later_checkpoint_is_not_lost_in_the_gap(site):
         fill(source.address, "t", 5)
         site.now(source)
         site.restore(target, code=3)
+        site.restore(target, code=3, gap=None)
         site.restore(target, "--offset-gap", 3, code=3)
         assert contents(target) == before
 
@@ -121,6 +167,6 @@ def test_pulsing_gets_each_record_once_by_counting_across_two_gaps(site):
         site.restore(source, "--topics", "q", "--offset-gap", GAP)
         assert asyncio.run(put_and_count(source, rows(2, 2))) == ([0, 1, 2, 3], 4, 4)
         site.now(source)
-        site.restore(target)
-        site.restore(target, "--offset-gap", GAP)
+        site.restore(target, "--offset-gap", 0)
+        site.restore(target, gap=None)
         assert asyncio.run(put_and_count(target, rows(2, 4))) == ([0, 1, 2, 3, 4, 5], 6, 6)

@@ -86,7 +86,7 @@ def test_a_producer_that_waits_at_a_standby_continues_when_it_is_promoted(pair):
     with BatchProducer(pair.second.address, standby_servers=pair.first.address) as producer:
         waiting = start_sending(producer, "orders")
         pair.lose_first()
-        assert waiting.result(WAIT_TIMEOUT_S).offset == 0
+        assert waiting.result(WAIT_TIMEOUT_S).offset == pair.second.gap_end("orders")
 
 
 @pytest.mark.parametrize("ends_at", ["the other site", "the same site"])

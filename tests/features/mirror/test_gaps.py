@@ -56,7 +56,8 @@ def test_tombstone_deletes_a_key_on_the_promoted_standby(pair):
     pair.lose_first()
     gaps.write(second.address, ["b"])
     gaps.compact(second.address)
-    assert [row[1:4] for row in second.records("t")] == [(2, b"a", None), (3, b"b", b"[b]")]
+    expected = [(2, b"a", None), (second.gap_end("t"), b"b", b"[b]")]
+    assert [row[1:4] for row in second.records("t")] == expected
 
 
 def test_range_lost_on_the_source_is_reported_on_the_standby(pair, tmp_path):

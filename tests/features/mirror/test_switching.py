@@ -129,11 +129,12 @@ def test_clients_continue_on_a_site_that_missed_their_last_records(pair, clients
         with pytest.raises(errors.DeadlineExceeded):
             waiting[0].result(1)  # long enough for a probe of the standby
         pair.lose_first()
-        assert [one.result(WAIT_TIMEOUT_S).offset for one in waiting] == [1, 2, 3, 4]
+        start = second.gap_end("orders")
+        assert [one.result(WAIT_TIMEOUT_S).offset - start for one in waiting] == [0, 1, 2, 3]
         expected = [b"new %d" % number for number in range(4)]
         for consumer in (alone, group):
             assert [record.value for record in read(consumer, 4)] == expected
-    assert send(first.address, "orders", b"late", **follow) == [5]
+    assert send(first.address, "orders", b"late", **follow) == [start + 4]
 
 
 def test_a_producer_creates_the_topics_and_partitions_that_were_not_copied(pair, clients):
@@ -187,7 +188,8 @@ def test_a_new_producer_is_not_mistaken_for_one_of_the_old_primary(pair):
     assert [send(pair.first.address, "orders", b"old") for _ in range(3)] == [[0], [1], [2]]
     pair.copy("orders")
     pair.lose_first()
-    assert [send(pair.second.address, "orders", b"new") for _ in range(3)] == [[3], [4], [5]]
+    start = pair.second.gap_end("orders")
+    assert [send(pair.second.address, "orders", b"new")[0] - start for _ in range(3)] == [0, 1, 2]
 
 
 def test_clients_ignore_the_promoted_site_of_another_pair(pair, tmp_path):
@@ -214,7 +216,8 @@ def test_failback_saves_the_records_that_were_not_copied(pair, caplog):
     send(first.address, "orders", b"lost 1", b"lost 2")
     lost = [row for row in first.records("orders") if row[3].startswith(b"lost")]
     assert not pair.lose_first().is_drained
-    assert send(second.address, "orders", b"new 1", b"new 2") == [2, 3]
+    start = second.gap_end("orders")
+    assert send(second.address, "orders", b"new 1", b"new 2") == [start, start + 1]
     send(second.address, "quiet", b"new")
 
     with pair.mirror(), mirroring(second.address, first.address):
@@ -230,7 +233,7 @@ def test_failback_saves_the_records_that_were_not_copied(pair, caplog):
     assert first.record.role == "standby"
 
     assert pair.promote(first).is_drained
-    assert send(first.address, "orders", b"back") == [5]
+    assert send(first.address, "orders", b"back") == [start + 3]
     assert second.admin.list_topics() == ["orders", "quiet"]
 
 

@@ -34,7 +34,7 @@ def test_a_copy_is_tiered_if_it_can_be_and_otherwise_says_what_disk_it_needs(sit
         before = contents(broker)
         words = ("import", "kafka", "--source", broker.server.kafka_endpoint)
         if command == "restore":
-            words = ("restore", "--from", site.url)
+            words = ("restore", "--from", site.url, "--offset-gap", 0)
         with site.target() as target:
             code, text = site.run(*words, "--target", target.address)
             assert code == 0
@@ -136,3 +136,18 @@ def test_a_tiered_topic_that_is_imported_into_a_mirrored_cluster_is_mirrored(sit
             assert "the target is mirrored" in " ".join(text.split())
             pair.wait_for_copy("t")
         assert len(pair.second.records("t")) == 16
+
+
+def test_a_history_has_the_offset_gap_of_its_restore(site):
+    with start(site) as broker:
+        create(broker)
+        fill(broker)
+        offload(broker)
+        before, _ = contents(broker)
+    with tiered_target(site) as target:
+        site.restore(target, "--offset-gap", 10**10)
+        fill(target)
+        offload(target)
+        after, _ = contents(target)
+    assert [row for row in after if row[1] < 10**10] == before
+    assert len(after) == 2 * len(before)

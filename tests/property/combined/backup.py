@@ -42,7 +42,7 @@ class BackupRun(Run):
         """Restore a checkpoint, which must report problems unless it is complete."""
         selection = Selection(find_archive(self.url, status.cluster_id), status.time_ms, None, id)
         with Target(ClientConfig((system.broker.address,))) as target:
-            restore = Restore(selection, target, Choice("", {}), id)
+            restore = Restore(selection, target, Choice("", {}, offset_gap=0), id)
             restore.check()
             restore.run(lambda *_: None)
         assert bool(restore.problems) == bool(status.problems), restore.problems

@@ -195,7 +195,8 @@ def fail_over(run):
         with old.consumer(TOPIC, group_id=group, on_lost=id) as consumer:
             consumer.run(id, until_end=True)
     run.note(f"loses {keys} at {number}:{log.end}")
-    epoch = Promoter(None, run.standby.client, force=True).promote().site.epoch
+    with patch("ringlog.services.mirror.promotion.gap_for", return_value=0):  # as the model does
+        epoch = Promoter(None, run.standby.client, force=True).promote().site.epoch
     run.swap()
     run.needs_failback = True
     if rng.random() < 0.5:

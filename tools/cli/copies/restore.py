@@ -14,19 +14,14 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import RESTORE_REPORT_MS, BackupRequest
+from ringlog.client.protocol.offset_gaps import MAX_TOTAL_GAP
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.storage.records.gaps import MAX_GAP
 from ringlog.tools.cli.copies.backup import Store, checkpoint_options, progress_of
 from ringlog.tools.cli.copies.backup_requests import client_config
 from ringlog.tools.cli.copies.new_readers import check_readers
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, context_option, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say, say_paragraph
-
-_REUSED_OFFSETS = (
-    "note: new records will reuse the offsets of those that came after the checkpoint; if an "
-    "application stores its own offsets, restore with --offset-gap 100000000 before producers start"
-)
 
 
 @click.command(name="restore")
@@ -69,12 +64,11 @@ _REUSED_OFFSETS = (
 )
 @click.option(
     "--offset-gap",
-    type=click.IntRange(0, MAX_GAP),
-    default=0,
+    type=click.IntRange(0, MAX_TOTAL_GAP),
     metavar="COUNT",
     help="Leave this many offsets unused at the end of each partition, so that offsets which "
-    "applications have stored do not point at new records. Choose more than a partition can have "
-    "received since the checkpoint.",
+    "applications have stored do not point at new records. Default: more than a partition can "
+    "have received since the checkpoint, or 0 with --suffix.",
 )
 @click.option(
     "--insecure",
@@ -100,7 +94,7 @@ def command(  # noqa: PLR0913  one for each option
     config: tuple[str, ...],
     without_schemas: bool,
     skip_damaged: bool,
-    offset_gap: int,
+    offset_gap: int | None,
     insecure: bool,
     dry_run: bool,
     as_json: bool,
@@ -140,8 +134,6 @@ def command(  # noqa: PLR0913  one for each option
         restore.check()
         if not insecure:
             check_readers(selection, restore, written)
-        if not offset_gap and not suffix:
-            say(_REUSED_OFFSETS)
         _run(restore, connection, dry_run=dry_run)
     if as_json:
         print_json({**_summary(selection, restore), "warnings": warnings, "dry_run": dry_run})

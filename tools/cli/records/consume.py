@@ -34,6 +34,7 @@ from ringlog.client.errors import (
     RinglogError,
     reworded,
 )
+from ringlog.client.protocol.offset_gaps import count_records
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -466,7 +467,8 @@ def _write_to_end(
     *,
     may_extend: bool,
 ) -> None:
-    left = sum(max(0, end - consumer.position(*one)) for one, end in ends.items())
+    gaps = consumer._client.network.metadata.gaps  # noqa: SLF001 only for the progress bar
+    left = sum(count_records(gaps(*one), consumer.position(*one), end) for one, end in ends.items())
     total = left if max_records is None else min(left, max_records)
     # Show no progress bar when the records themselves go to the terminal.
     with bar("reading", None if sys.stdout.isatty() else total) as advance:

@@ -177,7 +177,10 @@ def _restore(folder: Path, url: str, size_bytes: int) -> float:
     folder.mkdir()
     with running_broker(folder) as address, Admin(address) as admin:
         began_s, words = time.monotonic(), ("restore", "--from", url, "--target", address)
-        done = subprocess.run([*PROGRAM, *words], capture_output=True, text=True, check=False)
+        no_gap = ("--offset-gap", "0")  # a gap's batches would add to the stored bytes
+        done = subprocess.run(
+            [*PROGRAM, *words, *no_gap], capture_output=True, text=True, check=False
+        )
         elapsed_s = time.monotonic() - began_s
         if done.returncode or _stored_bytes(admin) != size_bytes:
             raise invalid(f"the restore is incomplete: {done.stderr[-500:]}")
