@@ -44,4 +44,5 @@ class ConfirmedReply(ObservedReply):
         if may_confirm and now_ms < deadline_ms:
             runtime.call_at(now_ms + POLL_MS, lambda: self._respond_or_wait(version, deadline_ms))
         else:
-            super().send(AccessChanged(tuple(behind)))
+            running = tuple(filter(self._routing.is_connected, behind))
+            super().send(AccessChanged(tuple(behind), running))

@@ -221,6 +221,7 @@ def test_the_commands_the_console_and_the_metrics_show_what_is_pending(tmp_path,
         assert run("scheduled", "cancel", "t", "gone", "-b", broker.address)[0] == 0
         text = run("scheduled", "list", "t", "-b", broker.address)[1]
         assert "gone" not in text
+        assert "more than 1 " in run("scheduled", "list", "t", "--max", 1, "-b", broker.address)[1]
         assert text.index("for first") < text.index("for <b>")
         until(lambda: Scrape(broker.server.metrics_endpoint)("scheduled_pending", topic="t") == 2)
         with console_for(broker.address) as url, Browser(url) as browser:

@@ -91,19 +91,21 @@ def reader_at_follower(zones, key_file):
 def test_a_cut_off_broker_is_named_and_serves_no_follower_reads(zones, capfd):
     admin, admin_key = zones.admin, zones.login["credentials"]
 
-    def warns(*words):
+    def fails(*words):
         capfd.readouterr()
         address = zones.login["bootstrap_servers"]
-        assert main([*words, "-b", address, "--credentials", str(admin_key)]) == 0
-        return re.search(r"have not confirmed it: (\d, )?3;", capfd.readouterr().err)
+        code = main([*words, "-b", address, "--credentials", str(admin_key)])
+        text = " ".join(capfd.readouterr().err.split())
+        assert bool(code) == ("running brokers have not confirmed" in text), text
+        return re.search(r"running brokers have not confirmed it: (\d, )?3;", text)
 
     names = ("removed", "without-acl", "denied", "kept")
     keys = {name: add_user(admin, admin_key, name, "read", topic="t") for name in names}
     read_t = ("--topic", "t", "--operations", "read")
 
-    def is_confirmed():  # a stall of the machine rightly gives the warning
+    def is_confirmed():  # a stall of the machine rightly gives the error
         admin.add_user("brief")
-        return not warns("user", "remove", "brief")
+        return not fails("user", "remove", "brief")
 
     until(is_confirmed)
     with (
@@ -115,10 +117,10 @@ def test_a_cut_off_broker_is_named_and_serves_no_follower_reads(zones, capfd):
         zones.route.cut()
         until(lambda: not follower_metric(zones, "zookeeper_connected"))
         until(lambda: admin.describe_cluster().controller in {1, 2})
-        assert warns("user", "remove", "removed")
-        assert warns("acl", "remove", "without-acl", *read_t)
-        assert warns("acl", "deny", "denied", *read_t)
-        assert not warns("acl", "allow", "kept", "--topic", "other", "--operations", "read")
+        assert fails("user", "remove", "removed")
+        assert fails("acl", "remove", "without-acl", *read_t)
+        assert fails("acl", "deny", "denied", *read_t)
+        assert not fails("acl", "allow", "kept", "--topic", "other", "--operations", "read")
 
         zones.send(b"secret")
         until(lambda: b"secret" in poll(kept))

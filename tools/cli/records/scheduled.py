@@ -1,6 +1,7 @@
 """`ringlog scheduled`: add, list and cancel records that are delivered later."""
 
 import os
+import sys
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -27,6 +28,8 @@ from ringlog.tools.cli.output import (
 )
 
 SHOWN_BYTES = 200
+SHOWN_RECORDS = 100
+ALL_RECORDS = 2**31 - 1
 
 
 @click.group(name="scheduled")
@@ -80,16 +83,19 @@ def add(
     "--max",
     "most",
     type=click.IntRange(min=1),
-    default=100,
-    show_default=True,
-    help="How many to list.",
+    help=f"How many to list. Default: {SHOWN_RECORDS} in a table on a terminal, otherwise all.",
 )
 @bootstrap_option
 @json_option
-def list_all(topic: str, most: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
+def list_all(topic: str, most: int | None, bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List the pending records that are due first."""
+    if most is None:
+        most = SHOWN_RECORDS if sys.stdout.isatty() and not as_json else ALL_RECORDS
     with open_admin(bootstrap_servers) as admin:
-        found = admin.list_scheduled(topic, most)
+        found = admin.list_scheduled(topic, min(most + 1, ALL_RECORDS))
+    if len(found) > most:
+        del found[most:]
+        say(f"more than {most} records are pending; --max lists more")
     if as_json:
         for one in found:
             content = {"key": _text(one.key), "value": _text(one.value)}
