@@ -121,6 +121,8 @@ class PartitionCopy(msgspec.Struct, frozen=True, array_like=True):
     """The copy needs no tombstone below this offset: it has them, or began after their removal."""
     gap: int = 0
     """The number of offsets between that batch and `end`."""
+    deleted_ms: int = -1
+    """The newest timestamp below `start`, or -1 if it is not known. Release 0.11.0 ignores it."""
 
 
 class Copy(msgspec.Struct, frozen=True):

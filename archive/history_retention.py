@@ -4,6 +4,7 @@ The functions read only the pages in which a partition begins. They block, and r
 """
 
 from collections import Counter
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from ringlog.archive.formats import Copy, Span
@@ -58,6 +59,20 @@ def expired_ends(tree: SpanTree, copy: Copy, retention: Retention) -> dict[int, 
         if not undecided:
             break
     return ends
+
+
+def newest_times(tree: SpanTree, copy: Copy, firsts: Mapping[int, int]) -> dict[int, int]:
+    """Return each partition's newest timestamp in the spans that begin below its first offset."""
+
+    def enters(entry: Span) -> bool:
+        return any(one.begin < firsts[n] < entry.ends[n] for n, one in entry.shares.items())
+
+    newest = dict.fromkeys(firsts, -1)
+    for span in tree.walk(copy.spans, enters):
+        for number, share in span.shares.items():
+            if share.begin < firsts[number]:
+                newest[number] = max(newest[number], share.last_ms)
+    return newest
 
 
 def deleted_bytes(tree: SpanTree, copy: Copy, spans: tuple[Span, ...]) -> int:

@@ -76,12 +76,12 @@ groups:
           description: "Check its volume and dmesg. Run: ringlog cluster status"
 
       - alert: RinglogDiskFillingUp
-        expr: predict_linear(ringlog_disk_free_bytes[1h], 4 * 3600) < ringlog_disk_reserve_bytes
+        expr: predict_linear(ringlog_disk_free_bytes[1h], 4 * 3600) < 2 * ringlog_disk_reserve_bytes
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "At this rate, the disk of broker {{ $labels.instance }} is full within four hours"
-          description: "Free disk space, or lower retention.ms or retention.bytes. For a tiered topic, lower only local.retention.* and check the object store."
+          summary: "At this rate, the disk of broker {{ $labels.instance }} is nearly full within four hours"
+          description: "Below twice the reserve, expired records are deleted even if a group has not finished them. Free disk space, or lower retention.ms or retention.bytes. For a tiered topic, lower only local.retention.* and check the object store."
 
       - alert: RinglogDamage
         expr: ringlog_partitions_damaged > 0 or increase(ringlog_damage_found_total[1h]) > 0

@@ -42,6 +42,8 @@ class HistoryRow(msgspec.Struct, frozen=True, array_like=True):
 
     It is raised above `end` only after the log has deleted them too.
     """
+    deleted_ms: int = -1
+    """The newest timestamp below `first`, or -1 if it is not known."""
 
 
 class HistoryRecord(msgspec.Struct, frozen=True):
@@ -126,7 +128,12 @@ def after_deletion(
     rows = [record.row(number) for number in range(max(len(record.rows), partition + 1))]
     row = rows[partition]
     erased = min(before, row.end) if is_pending else before
-    rows[partition] = replace(row, first=max(row.first, before), erased=max(row.erased, erased))
+    rows[partition] = replace(
+        row,
+        first=max(row.first, before),
+        erased=max(row.erased, erased),
+        deleted_ms=row.deleted_ms if before <= row.first else -1,
+    )
     return replace(record, rows=tuple(rows))
 
 
@@ -144,7 +151,10 @@ def after_publication(record: HistoryRecord, stored: HistoryRecord, *, seen: int
             # apply to the new records, and no leader may still serve the old ones in their place.
             first, erased = min(first, new.end), min(erased, new.end)
             is_active = False
-        merged.append(replace(new, first=first, erased=erased))
+        deleted_ms = old.deleted_ms
+        if new.first > old.first:
+            deleted_ms = -1 if new.deleted_ms < 0 else max(deleted_ms, new.deleted_ms)
+        merged.append(replace(new, first=first, erased=erased, deleted_ms=deleted_ms))
     merged += record.rows[len(stored.rows) :]
     stage: Literal["active", "published"] = "active" if is_active else "published"
     return replace(stored, stage=stage, rows=tuple(merged))

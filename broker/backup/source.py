@@ -95,6 +95,23 @@ class Source:
                 return f"{found.committing!r} is still committing; see ringlog transaction list"
         return ""
 
+    def deleted_times(self, topic: TopicInfo, numbers: Sequence[int]) -> dict[int, int]:
+        """Return the newest deleted timestamp of each partition whose leader can tell."""
+        requests = [
+            (
+                AtLeader(topic.name, number),
+                m.ListOffsetsRequest(
+                    [m.ListOffsetsPartition(topic.name, topic.topic_uuid, number, m.DELETED_TIME)]
+                ),
+            )
+            for number in numbers
+        ]
+        return {
+            number: response.body.results[0].offset
+            for number, response in zip(numbers, self._call(requests), strict=True)
+            if isinstance(response.body, m.ListOffsetsResponse)
+        }
+
     def survey(self, topics: Sequence[TopicInfo]) -> list[dict[int, Bounds] | RinglogError]:
         """Return the offsets of all partitions of each topic, or its error.
 

@@ -566,7 +566,8 @@ class BrokerConfig:
         "Free disk space to keep in reserve. With less free space, produce requests "
         "fail with DISK_FULL, also on leaders that need this broker for a majority. "
         "With less than half, this broker stops replicating records, and catches up "
-        "when space is freed. Retention, deletion and shutdown use the reserve; with "
+        "when space is freed. With less than twice this, default retention stops waiting "
+        "for groups. Retention, deletion and shutdown use the reserve; with "
         "0, a full disk can block them too. Consumer groups can use all but the last "
         "16 MiB (or the last quarter, if that is smaller) to commit offsets. One inode "
         "per 16 KiB is reserved in the same way, up to an eighth of all inodes.",

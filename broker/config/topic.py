@@ -91,7 +91,8 @@ SETTINGS: dict[str, Setting] = {
     "retention.ms": Setting(
         str(7 * _DAY_MS),
         "Delete a segment when its last append and its newest timestamp are both older than "
-        "this. -1 means no time limit.",
+        "this. -1 means no time limit. Unless it is set, a segment also "
+        "[stays until every group has finished it](retention.md).",
         limits=(-1, _LARGEST),
     ),
     "retention.bytes": Setting(
@@ -150,7 +151,8 @@ SETTINGS: dict[str, Setting] = {
     ),
     "delete.retention.ms": Setting(
         str(_DAY_MS),
-        "How long a tombstone stays in a compacted topic, from when it is first compacted.",
+        "How long a tombstone stays in a compacted topic, from when it is first compacted. "
+        "Unless it is set, a tombstone also stays until every group has finished it.",
         limits=(0, _LARGEST),
     ),
     "min.compaction.lag.ms": Setting(
@@ -192,7 +194,8 @@ SETTINGS: dict[str, Setting] = {
     "remote.storage.enable": Setting(
         "false",
         "Keep the topic's [history in the object store](../operations/tiered-storage.md). "
-        "`retention.*` then limits the whole history, and `local.retention.*` the part on disk.",
+        "`retention.*` then limits the whole history, and `local.retention.*` the part on disk. "
+        "It needs an explicit `retention.ms`.",
         choices=_BOOLEAN,
         kind="tiering",
     ),
@@ -310,6 +313,10 @@ class TopicSettings:
     scheduled_for: str = ""
     history: HistoryRecord | None = None
     """The registry's record of a tiered topic. `log` then has the local retention."""
+    holds_segments: bool = False
+    """Whether the age limit is the default, which waits for groups."""
+    holds_tombstones: bool = False
+    """The same for `delete.retention.ms`."""
 
     @property
     def is_compacted(self) -> bool:
@@ -352,6 +359,11 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
         past_ms,
         values.get(IMPORT_SOURCE, ""),
         overrides.get(SCHEDULED_FOR, ""),
+        holds_segments="retention.ms" not in overrides
+        and values["storage"] != "memory"
+        and not is_tiered(values),
+        holds_tombstones="delete.retention.ms" not in overrides
+        and "compact" in values["cleanup.policy"],
     )
     keeps_all = values["cleanup.policy"] == "compact" and not settings.can_lose_records
     if settings.scheduled_for and not keeps_all:
@@ -439,6 +451,7 @@ def check_alteration(
     before = parse_settings(current, replication_factor=replication_factor)
     after = parse_settings(merged, replication_factor=replication_factor)
     _check_tiering(merged, was_tiered=is_tiered(current))
+    check_explicit_retention(current, merged)
     for name in sorted(FIXED_AT_CREATION & changes.keys()):
         if changes[name] is None or before.values[name] != after.values[name]:
             raise InvalidConfig(
@@ -447,6 +460,25 @@ def check_alteration(
                 hint="create another topic with the setting you want and copy the records",
             )
     return after
+
+
+def check_explicit_retention(before: Mapping[str, str] | None, after: Mapping[str, str]) -> None:
+    """Raise InvalidConfig if the default `retention.ms` would begin to limit a long history.
+
+    `before` is None for a new topic. A restore or an import copies a topic's settings as they are.
+    """
+    old = before or {}
+    if "retention.ms" in after or after.get(IMPORT_SOURCE) or old.get(IMPORT_SOURCE):
+        return
+    if is_tiered(after) and ("retention.ms" in old or not is_tiered(old)):
+        cause = "a tiered topic needs an explicit retention.ms, which limits its whole history"
+    elif old.get("cleanup.policy") == "compact" and after.get("cleanup.policy") != "compact":
+        cause = "this cleanup.policy needs an explicit retention.ms, because it deletes old keys"
+    else:
+        return
+    raise InvalidConfig(
+        cause, hint="also set retention.ms, for example to 365d, or -1 for no limit"
+    )
 
 
 def durability_warning(name: str, settings: TopicSettings) -> str:

@@ -85,6 +85,8 @@ class GroupExpiry:
 
     def _begin_pass(self) -> None:
         self._timer = self._schedule()
+        for key in [key for key in self._groups.slowest if self._context.is_deleted(key[0])]:
+            del self._groups.slowest[key]
         self._context.run_in_slices(self._visit_all(), _log_failure)
 
     def _visit_all(self) -> Iterator[int]:

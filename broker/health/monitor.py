@@ -14,6 +14,7 @@ from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.config.tls import expiry_warning
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import group_health
+from ringlog.broker.groups.retention_holds import RetentionHolds
 from ringlog.broker.health.disk_watch import DiskWatch
 from ringlog.broker.health.overload import OverloadRules, overload_as_cause, overload_problem
 from ringlog.broker.health.progress import LeaderProgress
@@ -93,6 +94,7 @@ class HealthMonitor:
         site: SiteGuard,
         schedules: ScheduleService,
         tiering: Tiering,
+        holds: RetentionHolds,
         coordinators: Callable[[], Mapping[int, CoordinatorContext]],
     ) -> None:
         self.reports = ProblemReports(cluster.gossip, context.broker_id)
@@ -105,6 +107,7 @@ class HealthMonitor:
         self._site = site
         self._schedules = schedules
         self._tiering = tiering
+        self._holds = holds
         self._coordinators = coordinators
         self._progress: dict[ReplicaSlot, LeaderProgress] = {}
         self._since_ms: dict[Hashable, int] = {}
@@ -149,6 +152,7 @@ class HealthMonitor:
         yield from self._scheduled_records()
         yield from self._transactions()
         yield from self._tiering.problems()
+        yield from self._holds.problems()
         yield from self._moves()
         yield from self._lease()
         yield from immediate_problems(self._context, self._site)

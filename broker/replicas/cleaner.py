@@ -24,10 +24,13 @@ from ringlog.client.errors import BrokerError
 from ringlog.storage.compaction.compaction_pass import CompactionPass, has_compacted_copies
 from ringlog.storage.compaction.policy import next_state
 from ringlog.storage.errors import AccessRefused, DamagedLog, LogDirFailed, StorageError
-from ringlog.storage.types import TopicPartition
+from ringlog.storage.state.compaction_state import CompactionState
+from ringlog.storage.types import Offset, TopicPartition
 
 SWAP_POLL_MS = 5
 """Interval at which a pass checks whether its last segment has been installed."""
+
+_NO_OFFSETS = Offset(0)
 
 _log = logging.getLogger(__name__)
 
@@ -76,16 +79,40 @@ class Cleaner:
         """Abandon the running pass after its current slice, and start no other."""
         self._stopped = True
 
-    def check(self, partition: Partition, *, force: bool = False) -> None:
-        """Start any compaction that is due. `force` ignores `min.cleanable.dirty.ratio`."""
+    def check(
+        self, partition: Partition, *, force: bool = False, finished_below: Offset = _NO_OFFSETS
+    ) -> None:
+        """Start any compaction that is due. `force` ignores `min.cleanable.dirty.ratio`.
+
+        Under the default `delete.retention.ms`, tombstones go only below `finished_below`.
+        """
         log = partition.log
         if log.config.compaction and partition.closed_by is None and partition.is_ready:
-            followers = list(partition.group.followers_clean().values())
-            log.set_compaction(
-                next_state(log, partition.stable_end, followers, self._now_ms(), force=force)
-            )
+            keeps_from = finished_below if partition.settings.holds_tombstones else None
+            log.set_compaction(self._next_state(partition, force=force, keeps_from=keeps_from))
             partition.pump()
         self._schedule(partition)
+
+    def due_horizon(self, partition: Partition) -> Offset:
+        """Return the offset below which expired tombstones wait only for groups, or 0."""
+        state = partition.log.compaction
+        if not (partition.settings.holds_tombstones and partition.can_delete):
+            return _NO_OFFSETS
+        horizon = self._next_state(partition).horizon if state.tombstone_times else state.horizon
+        return horizon if horizon > state.horizon else _NO_OFFSETS
+
+    def _next_state(
+        self, partition: Partition, *, force: bool = False, keeps_from: Offset | None = None
+    ) -> CompactionState:
+        followers = list(partition.group.followers_clean().values())
+        return next_state(
+            partition.log,
+            partition.stable_end,
+            followers,
+            self._now_ms(),
+            force=force,
+            keeps_from=keeps_from,
+        )
 
     def goes_before_retention(self, partition: Partition) -> bool:
         """Compact a log that has outgrown `retention.bytes`, and return True until that is done.

@@ -39,6 +39,7 @@ from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_name_for_broker
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
+from ringlog.client.protocol.retention import SlowestGroupsRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.client.runtime.credentials import BROKER
 from ringlog.registry.access import Operation, Resource
@@ -301,6 +302,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     c.DescribeClusterRequest: INSPECT,
     c.ListPlansRequest: INSPECT,
     CanStopRequest: INSPECT,
+    SlowestGroupsRequest: Permission(is_internal=True),
     InSyncRequest: Permission(is_internal=True),
     c.MakePlanRequest: ADMINISTER,
     c.ApplyPlanRequest: ADMINISTER,

@@ -6,7 +6,7 @@ from typing import Any
 from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.core import CLOSE_TIMEOUT_S
 from ringlog.client.consumer.sync import Consumer
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost, accept_gaps
 from ringlog.client.network.io_thread import Client, monotonic_ms
 from ringlog.client.network.shared_io import SharedIo
 from ringlog.client.runtime.signal_safe import Monitor
@@ -33,7 +33,7 @@ class SharedConsumer(Consumer):
     def __init__(self, io: SharedIo, on_change: Callable[[], None], **settings: Any) -> None:  # noqa: ANN401 those of `Consumer`
         self._io = io
         self._on_change = on_change
-        super().__init__(**settings)
+        super().__init__(on_lost=accept_gaps, **settings)
 
     def _begin(
         self,

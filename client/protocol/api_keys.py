@@ -76,3 +76,4 @@ class ApiKey(enum.IntEnum):
     REDRIVE = 73
     CHANGE_HISTORY = 74
     FORGET_TOPIC = 75
+    SLOWEST_GROUPS = 76

@@ -280,6 +280,8 @@ class MirrorPartition(Message):
     """Takes the place of `frame`."""
     frame_count: Int64 = 1
     """The number of frames, from `frame` on, into which the batches are cut. Needs level 3."""
+    deleted_ms: Int64 = -1
+    """The newest timestamp that the source has deleted below `next_offset`, or -1."""
 
 
 def cut_into_frames(batches: bytes | bytearray | memoryview, limit_bytes: int) -> list[memoryview]:

@@ -8,6 +8,7 @@ from ringlog._outbox import position
 from ringlog._outbox.logs import log
 from ringlog._outbox.position import Position
 from ringlog.client import Admin, BatchProducer, Consumer, errors
+from ringlog.client.fetch.gaps import accept_gaps
 from ringlog.storage.shell import shell_command
 
 T = TypeVar("T")
@@ -50,6 +51,7 @@ class Cluster(NamedTuple):
             standby_servers=self.standby_servers,
             credentials=self.credentials,
             client_id=_CLIENT_ID,
+            on_lost=accept_gaps,
         ) as consumer:
             try:
                 return read(consumer, topic)

@@ -13,6 +13,7 @@ from ringlog.client import (
     UnknownTopic,
 )
 from ringlog.client.aio import timers
+from ringlog.client.fetch.gaps import accept_gaps
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.topic_info import TopicInfo
 from ringlog.storage.shell import shell_command
@@ -46,6 +47,7 @@ class Connection:
             credentials=self.credentials,
             client_id="ringlog-queue",
             auto_offset_reset="earliest",
+            on_lost=accept_gaps,
         )
 
     async def ensure_topic(

@@ -4,6 +4,7 @@ import time
 from typing import Any
 
 from ringlog.client import Admin, BatchProducer, Consumer, Credentials, InvalidArgument, Record
+from ringlog.client.fetch.gaps import accept_gaps
 from ringlog.client.runtime.credentials import CredentialsSource
 
 TIMEOUT_MS = 10_000
@@ -69,6 +70,7 @@ class Clients:
     def consumer(self, *, wait_ms: int) -> Consumer:
         """Create a consumer that has no group and prefetches little. The caller closes it."""
         return Consumer(
+            on_lost=accept_gaps,
             fetch_max_wait_ms=wait_ms,
             max_partition_fetch_bytes=_FETCH_BYTES,
             buffer_memory=16 * _FETCH_BYTES,

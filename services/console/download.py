@@ -76,6 +76,8 @@ def _read(visit: Visit, consumer: Consumer, topic: TopicInfo) -> Iterator[Record
     # From the newest record, the pages lead back through all of them.
     is_whole = visit.text("start") in {"", "newest"}
     starts = {} if is_whole else first_offsets(visit, consumer, rows)
+    if visit.error is not None:  # unlike a page, a file could not show that it is incomplete
+        raise visit.error
     for row in rows:
         cursor = {row.partition: starts.get(row.partition, 0)}
         yield from browse.merged(

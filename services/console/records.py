@@ -8,6 +8,7 @@ from starlette.responses import RedirectResponse, Response, StreamingResponse
 
 from ringlog.client import Consumer, InvalidArgument, RinglogError, TopicPartition
 from ringlog.client.errors import OffsetOutOfRange, UnknownPartition
+from ringlog.client.fetch.deleted_times import check_complete
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.services.console import browse
@@ -95,9 +96,22 @@ def first_offsets(
         case "time":
             partitions = [TopicPartition(visit.text("topic"), number) for number in ends]
             found = consumer.offsets_for_times(dict.fromkeys(partitions, visit.time_ms("time")))
+            _note_deleted(visit, consumer, partitions)
             return ends | {one.partition: at for one, at in found.items() if at is not None}
         case other:
             raise InvalidArgument(f"cannot start at {other!r}", hint="choose a start in the form")
+
+
+def _note_deleted(visit: Visit, consumer: Consumer, partitions: list[TopicPartition]) -> None:
+    """Show an error above the records if some from the chosen time on have been deleted."""
+    find_each = consumer._lookups.find_each  # noqa: SLF001 as in `replay`
+    check = check_complete(
+        find_each, partitions, visit.time_ms("time"), option="start at the oldest record"
+    )
+    try:
+        consumer._run(check)  # noqa: SLF001 as above
+    except OffsetOutOfRange as error:
+        visit.error = visit.error or error
 
 
 def detail(visit: Visit) -> Response:

@@ -24,7 +24,15 @@ from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.requests import AtBroker
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
-from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.client.protocol.messages import (
+    DELETED_TIME,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+)
 from ringlog.client.protocol.mirror import (
     MAX_APPEND_BATCHES,
     UNKNOWN,
@@ -296,6 +304,7 @@ class _Lane:
             return []
         rows, frames = [], list[Buffer]()
         most = max(1, MAX_APPEND_BATCHES // max(1, sum(bool(one.data) for one in fetched)))
+        deleted = self._deleted_times([one.cursor for one in fetched])
         frame_bytes = self._copier.target.client.network.max_message_bytes or MAX_FRAME_BYTES
         for cursor, source_end, data in fetched:
             pair, frame = cursor.pair, len(frames) if data else UNKNOWN
@@ -308,6 +317,7 @@ class _Lane:
                     *(cursor.offset, cursor.resume, source_end, frame),
                     LocalSource(pair.source, pair.source_uuid, pair.end) if is_local else None,
                     len(pieces) or 1,
+                    deleted.get(pair, UNKNOWN),
                 )
             )
         request = MirrorAppendRequest(self._site_epoch, rows)
@@ -318,6 +328,22 @@ class _Lane:
             elif data := self._advance(one, row.end):
                 rest.append(_Fetched(one.cursor, UNKNOWN, data))
         return rest
+
+    def _deleted_times(self, cursors: list[_Cursor]) -> dict[_Pair, int]:
+        """Return the newest deleted timestamp of each partition that skips deleted records.
+
+        A partition whose leader cannot tell gets -1, and the target then estimates the time.
+        """
+        pairs = [one.pair for one in cursors if one.resume > max(one.offset, one.pair.start)]
+        if not pairs:
+            return {}
+        rows = [
+            ListOffsetsPartition(one.source, one.source_uuid, one.partition, DELETED_TIME)
+            for one in pairs
+        ]
+        response = self._copier.source.call_once(self._source, ListOffsetsRequest(rows))
+        results = response.expect(ListOffsetsResponse).results
+        return {pair: row.offset for pair, row in zip(pairs, results, strict=True)}
 
     def _advance(self, fetched: _Fetched, end: int) -> Buffer:
         """Move a cursor to the target's log end, and return the fetched batches that follow."""

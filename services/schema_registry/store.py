@@ -12,6 +12,7 @@ import msgspec
 
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidArgument, UnknownTopic
 from ringlog.client.errors import Busy
+from ringlog.client.fetch.gaps import accept_gaps
 from ringlog.client.protocol.transactions import BLOCKED_HINT
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.topic_info import TopicInfo
@@ -56,7 +57,7 @@ class Store:
         settings = self.settings | {"credentials": credentials}
         with ExitStack() as stack:
             self.admin = stack.enter_context(Admin(**settings))
-            self._consumer = stack.enter_context(Consumer(**settings))
+            self._consumer = stack.enter_context(Consumer(on_lost=accept_gaps, **settings))
             settings |= {"max_block_ms": TIMEOUT_MS, "delivery_timeout_ms": 2 * TIMEOUT_MS}
             self._producer = stack.enter_context(BatchProducer(linger_ms=0, **settings))
             try:

@@ -15,6 +15,7 @@ def next_state(
     now_ms: int,
     *,
     force: bool = False,
+    keeps_from: Offset | None = None,
 ) -> CompactionState:
     """Return the leader's compaction state with the target and horizon that are now due.
 
@@ -24,6 +25,7 @@ def next_state(
         followers_clean: The `clean` offset that each other member has reported, or 0.
         now_ms: The wall-clock time.
         force: Ignore `min_dirty_ratio`.
+        keeps_from: An offset from which tombstones stay, even if they have expired.
     """
     config, state = log.config.compaction, log.compaction
     assert config is not None
@@ -44,6 +46,8 @@ def next_state(
     reached = [offset for offset in followers_clean if offset <= high_watermark]
     target = max([end if force or is_dirty else state.target, *reached])
     all_clean = Offset(min([state.clean, *followers_clean]))
+    if keeps_from is not None:
+        all_clean = min(all_clean, keeps_from)
     horizon = state.expired_below(now_ms - config.delete_retention_ms, all_clean)
     return state.advanced(Offset(target), min(horizon, _max_horizon(log, high_watermark)))
 

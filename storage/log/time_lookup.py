@@ -9,6 +9,9 @@ batch. If a batch cannot be decompressed, its first offset is returned, so a con
 earlier records but never misses a matching one.
 """
 
+from collections.abc import Iterator
+from contextlib import suppress
+
 import msgspec
 
 from ringlog.storage.errors import TooLarge
@@ -17,7 +20,7 @@ from ringlog.storage.records.batch import BatchHeader, iter_batches
 from ringlog.storage.records.codec import decode_records
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
 from ringlog.storage.segments.segment import PartitionFiles, Segment
-from ringlog.storage.types import Buffer, Offset
+from ringlog.storage.types import NO_TIMESTAMP, Buffer, Offset
 
 
 class TimeSearch(msgspec.Struct, frozen=True):
@@ -76,6 +79,58 @@ class TimeSearch(msgspec.Struct, frozen=True):
             found = msgspec.structs.replace(self, begin=best[0]).search(middle)
             best, high = (best, middle) if found is None else (found, high)
         return best
+
+    def newest_before_begin(self) -> int:
+        """Return the newest timestamp that the segments still have below `begin`, or -1.
+
+        Raises as `search`.
+        """
+        newest_ms = NO_TIMESTAMP
+        for segment in self.segments:
+            if segment.base_offset >= self.begin:
+                break
+            if segment.next_offset <= self.begin:
+                newest_ms = max(newest_ms, segment.max_timestamp)
+                continue
+            try:
+                newest_ms = max(newest_ms, self._newest_in_front(segment))
+            except BrokenChain as error:
+                raise damaged_log(self.place, segment, error) from error
+        return newest_ms
+
+    def _newest_in_front(self, segment: Segment) -> int:
+        """Return the newest timestamp below `begin` in the segment that contains `begin`."""
+        segment.check(self.place, self.epoch_at)
+        index = segment.index(self.place, self.epoch_at)
+        offset, position, newest_ms = index.before_offset(self.begin)
+        for header, data in self._batches_from(segment, offset, position):
+            if header.base_offset >= self.begin:
+                break
+            if header.is_control or header.max_timestamp <= newest_ms:
+                continue
+            times = [header.max_timestamp]
+            if self.begin < header.next_offset:
+                with suppress(TooLarge):  # the batch's newest time is then the safe answer
+                    records = decode_records(data, 0, header)
+                    times = [one.timestamp for one in records if one.offset < self.begin]
+            newest_ms = max([newest_ms, *times])
+        return newest_ms
+
+    def _batches_from(
+        self, segment: Segment, offset: Offset, position: int
+    ) -> Iterator[tuple[BatchHeader, Buffer]]:
+        """Yield a segment's batches from an index entry on, and then the journaled batches."""
+        is_last = segment.base_offset == self.last_base
+        end = self.last_limit_bytes if is_last else segment.size_bytes
+        if segment.base_offset <= self.last_base and position < end:
+            file = segment.file(self.place)
+            for header, _, data in scan_batches(
+                file, begin=position, end=end, first_offset=offset, epoch_at=self.epoch_at
+            ):
+                yield header, data
+        for chunk in self.tail:
+            for at, header in iter_batches(chunk):
+                yield header, chunk[at : at + header.size_bytes]
 
     def _search_segment(self, segment: Segment, timestamp_ms: int) -> tuple[Offset, int] | None:
         segment.check(self.place, self.epoch_at)

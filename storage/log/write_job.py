@@ -240,16 +240,19 @@ class Truncate:
 class MoveLogStart:
     """A step that stores a new log start. The base stays where it is."""
 
-    __slots__ = ("_log_start", "start")
+    __slots__ = ("_deleted_ms", "_log_start", "start")
 
-    def __init__(self, log_start: Offset) -> None:
+    def __init__(self, log_start: Offset, deleted_ms: int) -> None:
         self._log_start = log_start
+        self._deleted_ms = deleted_ms
         self.start: StartState | None = None
 
     def run(self, disk: PartitionDisk) -> None:
         """Write and flush `start-state`."""
         assert disk.start is not None
-        self.start = msgspec.structs.replace(disk.start, log_start=self._log_start)
+        self.start = msgspec.structs.replace(
+            disk.start, log_start=self._log_start, deleted_ms=_stored_time(self._deleted_ms)
+        )
         disk.save_start(self.start)
 
 
@@ -259,6 +262,7 @@ class MoveBase:
     __slots__ = (
         "_base",
         "_configuration",
+        "_deleted_ms",
         "_dropped",
         "_epoch_at",
         "_log_start",
@@ -273,6 +277,7 @@ class MoveBase:
         log_start: Offset,
         *,
         dropped: list[Segment],
+        deleted_ms: int,
         configuration: Members | None,
         producers: Callable[[], TableSnapshot] | None,
         epoch_at: EpochAt,
@@ -283,6 +288,7 @@ class MoveBase:
         Args:
             log_start: The new first readable offset.
             dropped: The segments below the new base.
+            deleted_ms: The newest timestamp below the new base, or `NO_TIMESTAMP`.
             configuration: The membership at the new base, if a dropped control entry changed it.
             producers: Returns the producer state at the new base. None while the log is rebuilding
                 its producer state. Only then are the dropped segments read.
@@ -292,6 +298,7 @@ class MoveBase:
         self._log_start = log_start
         self._base = raft_log.base
         self._dropped = dropped
+        self._deleted_ms = deleted_ms
         self._configuration = configuration
         self.producers = producers
         self._epoch_at = epoch_at
@@ -333,7 +340,12 @@ class MoveBase:
             producers=producers.compressed(),
             log_start=self._log_start,
             compaction=old.compaction,
+            deleted_ms=_stored_time(self._deleted_ms),
         )
+
+
+def _stored_time(time_ms: int) -> int | msgspec.UnsetType:
+    return msgspec.UNSET if time_ms < 0 else time_ms
 
 
 class Reset:

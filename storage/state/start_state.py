@@ -9,6 +9,9 @@ always a batch boundary. The log start is at or above the base and may lie insid
 A log that may have offsets without records has format 2, which adds the compaction state. One
 that may have transactions has format 3, in which `producers.transactions` is set. It is empty,
 because every transaction below the log start has ended. Every other log keeps format 1.
+
+`deleted_ms` needs no format of its own. Release 0.11.0 ignores it and drops it at its next write,
+and a missing value is estimated.
 """
 
 import msgspec
@@ -20,7 +23,7 @@ from ringlog.storage.fs.state_file import load_state, write_state
 from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.producer_state import TableSnapshot
 from ringlog.storage.state.transaction_state import TransactionState
-from ringlog.storage.types import LeaderEpoch, Offset, Position
+from ringlog.storage.types import NO_TIMESTAMP, LeaderEpoch, Offset, Position
 
 START_STATE_NAME = "start-state"
 START_STATE_FORMAT = 3
@@ -50,11 +53,18 @@ class StartState(msgspec.Struct, frozen=True, kw_only=True):
     """True during a reset, when files of the previous log may still need to be removed."""
     compaction: CompactionState | UnsetType = UNSET
     """The replica's compaction progress. Set only if the log may have gaps."""
+    deleted_ms: int | UnsetType = UNSET
+    """The newest timestamp below the base. Unset if nothing is deleted, or if it is not known."""
 
     @property
     def base(self) -> Position:
         """The log position of the base."""
         return Position(self.base_offset, self.base_own)
+
+    @property
+    def known_deleted_ms(self) -> int:
+        """The value of `deleted_ms`, or `NO_TIMESTAMP` if it is unset."""
+        return NO_TIMESTAMP if self.deleted_ms is UNSET else self.deleted_ms
 
     def expanded(self) -> "StartState":
         """Return the form to store or send."""

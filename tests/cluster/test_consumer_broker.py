@@ -17,7 +17,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until

@@ -198,7 +198,7 @@ def test_failed_dead_letter_write_blocks_commit_and_shows_in_health(
         assert (found.health, found.partitions[0].committed) == ("stuck", 1)
         assert (found.partitions[0].parked, found.partitions[0].lost) == (1, 0)
         assert len(dead_letters(cluster, "full", "full")) == 1
-        admin.alter_topic("full.full.dlq", {"cleanup.policy": "delete"})
+        admin.alter_topic("full.full.dlq", {"cleanup.policy": "delete", "retention.ms": -1})
         until(lambda: progress(cluster, "full", "full").committed == 3, timeout_s=WAIT_TIMEOUT_S)
     assert [
         (letter.record.value, letter.reason) for letter in dead_letters(cluster, "full", "full")

@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ringlog.client.consumer.record_decoder import RecordDecoder
-from ringlog.client.fetch.fetcher import Fetcher, Lost
+from ringlog.client.fetch.fetcher import Fetcher
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.fetch.requests import FetchLimits, LeaderRequest
 from ringlog.client.network.routing.metadata import MetadataCache
 from ringlog.client.protocol.messages import (

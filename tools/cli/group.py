@@ -200,6 +200,11 @@ def _print_settings(found: GroupInfo, *, show_all: bool) -> None:
 @click.option("--force", is_flag=True, help="Reset even if the group has members.")
 @click.option("--dry-run", is_flag=True, help="Show the new offsets without applying them.")
 @click.option("--create", is_flag=True, help="Create the group if needed, to set where it starts.")
+@click.option(
+    "--require-complete/--allow-incomplete",
+    default=True,
+    help="With a time: whether to fail if later records have been deleted. Default: fail.",
+)
 @yes_option
 @bootstrap_option
 def reset(
@@ -212,6 +217,7 @@ def reset(
     force: bool,
     dry_run: bool,
     create: bool,
+    require_complete: bool,
 ) -> None:
     """Reset the offsets of GROUP_ID for TOPIC.
 
@@ -233,7 +239,14 @@ def reset(
             for row in rows
             if row.topic == topic and row.committed >= 0
         }
-        move = partial(admin.reset_group, group_id, topic, force=force, create=create)
+        move = partial(
+            admin.reset_group,
+            group_id,
+            topic,
+            force=force,
+            create=create,
+            require_complete=require_complete,
+        )
         if must_confirm() and not dry_run:
             # Apply the offsets that were shown, although `latest` moves on during the question.
             target = move(target, dry_run=True)

@@ -29,7 +29,7 @@ from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.transactions import TransactionInfo
 from ringlog.client.consumer import config as consumer_config
 from ringlog.client.consumer import sync as consumer
-from ringlog.client.fetch import fetcher
+from ringlog.client.fetch import gaps
 from ringlog.client.group import config as group_config
 from ringlog.client.producer import config as producer_config
 from ringlog.client.producer import delivery
@@ -76,7 +76,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         record.Record,
         record.Origin,
         types.TopicPartition,
-        fetcher.Lost,
+        gaps.Lost,
         health.Health,
         metrics.ConsumerMetrics,
         decisions.BadRecords,

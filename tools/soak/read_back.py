@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from ringlog.client import Consumer
 from ringlog.client.errors import DeadlineExceeded
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.journal import Journal, RecordId
 from ringlog.tools.soak.load import Load

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from ringlog.client import Consumer
 from ringlog.client.errors import RinglogError
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.journal import RecordId, parse_record_id

@@ -7,6 +7,7 @@ in the same order always give the same state. Commands for an unknown group are 
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import islice
 
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.commands import (
@@ -42,6 +43,7 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Membership
 from ringlog.broker.groups.state.packed import Finished, PackedGroup, pack
 from ringlog.broker.groups.state.settings import Settings
+from ringlog.broker.groups.state.slowest import NO_GROUP, Slowest
 from ringlog.broker.groups.state.transactions import Transactions
 from ringlog.client.protocol.groups import NO_OFFSET
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
@@ -251,6 +253,8 @@ class Groups:
         """The recorded deletions by group id, oldest first."""
         self.transactions = Transactions()
         """The transactional ids, which have a name space of their own."""
+        self.slowest: dict[PartitionKey, Slowest] = {}
+        """The slowest group of each partition that a leader has asked about."""
 
     def __len__(self) -> int:
         return len(self._groups) + len(self._packed)
@@ -278,6 +282,19 @@ class Groups:
         """Return a group's progress in each partition that has an offset, without unpacking it."""
         group = self._groups.get(group_id) or self._packed.get(group_id)
         return {} if group is None else group.finished()
+
+    def first_unfinished(self, group_id: str, where: Slowest) -> int:
+        """Return the first offset of a partition that a group still needs, without unpacking it."""
+        offset = NO_OFFSET
+        if group_id in self._packed:
+            if found := self._packed[group_id].finished().get(where.key):
+                offset = found.committed
+        elif group_id in self._groups and (ledger := self._groups[group_id].ledgers.get(where.key)):
+            offset = _first_unfinished(ledger)
+        if offset != NO_OFFSET:
+            return offset
+        group = self.outline(group_id)
+        return 0 if group and group.is_added_later(where.topic, where.key) else NO_GROUP
 
     def lost(self, group_id: str) -> Mapping[PartitionKey, int]:
         """Return `Ledger.lost` for each partition of an existing group, without unpacking it."""
@@ -335,6 +352,18 @@ class Groups:
         elif isinstance(command, GroupMade):
             self._groups[group_id] = Group(command.settings)
             self._groups[group_id].apply(command)
+        if self.slowest:
+            self._note_progress(group_id, command)
+
+    def _note_progress(self, group_id: str, command: Command) -> None:
+        if isinstance(command, LedgerCommand):
+            if (row := self.slowest.get((command.topic_uuid, command.partition))) is not None:
+                row.note(group_id, self.first_unfinished(group_id, row))
+        elif isinstance(command, TopicMet | TopicForgotten | GroupDeleted):
+            topic = command.name if isinstance(command, TopicMet) else None
+            for row in self.slowest.values():
+                if row.topic == topic or row.group_id == group_id:
+                    row.note(group_id, self.first_unfinished(group_id, row))
 
     def snapshot_parts(self) -> Iterator[tuple[str, Sequence[Command]]]:
         """Yield (group id, commands) pairs, each below 1 MiB, that rebuild all groups."""
@@ -361,14 +390,18 @@ class Groups:
         self._groups.clear()
         self._packed.clear()
         self.deletions.clear()
+        self.slowest.clear()
         self.transactions = Transactions()
 
 
 def finished_in(ledger: Ledger) -> Finished:
     """Return the records that a copy of the group need not deliver again."""
+    return Finished(_first_unfinished(ledger), ledger.metadata, ledger.settled.flat())
+
+
+def _first_unfinished(ledger: Ledger) -> int:
     # An explicit commit can pass records whose dead letters are not stored yet.
-    committed = min([ledger.committed, *ledger.parking.flat()[:1]])
-    return Finished(committed, ledger.metadata, ledger.settled.flat())
+    return min([ledger.committed, *(start for start, _, _ in islice(ledger.parking, 1))])
 
 
 def _rebuilt(snapshot: Iterable[Command]) -> Group:

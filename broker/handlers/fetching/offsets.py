@@ -6,6 +6,8 @@
 - EARLIEST and timestamp lookups need no confirmation, because they return committed offsets. A
   deposed leader's answer was true a moment ago. Timestamps are searched up to the same high
   watermark that LATEST returns in that request.
+- DELETED_TIME is the newest timestamp below the first offset. Where that was not recorded, as for
+  the deletions of release 0.11.0, the time of the oldest remaining record stands in for it.
 - A leader rejects the request until its term-start entry is committed.
 - A request occupies a worker for at most `SEARCHES_PER_JOB` timestamp lookups at a time. A
   search for late records stops after `MAX_LATE_BYTES`, and the client continues it.
@@ -31,6 +33,7 @@ from ringlog.broker.transactions.leaders import Leaders
 from ringlog.client.errors import BrokerError, InvalidRequest, OffsetNotAvailable
 from ringlog.client.protocol.messages import (
     COMPACTED,
+    DELETED_TIME,
     EARLIEST,
     HORIZON,
     LATEST,
@@ -42,13 +45,14 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.storage.errors import StorageError
 from ringlog.storage.log.late_records import LateSearch
+from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 
 MAX_SEARCHES = 4
 SEARCHES_PER_JOB = 16
 MAX_LATE_BYTES = 32 << 20
-_SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED, HORIZON})
+_SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED, HORIZON, DELETED_TIME})
 
 CONFIRM_TIMEOUT_MS = 2_000
 """Timeout of a leadership confirmation.
@@ -92,6 +96,8 @@ class ListOffsetsHandler:
                 state = partition.log.compaction
                 offset = state.horizon if target.timestamp_ms == HORIZON else state.target
                 response.put(index, ListOffsetsResult(offset, NO_TIMESTAMP))
+            elif target.timestamp_ms == DELETED_TIME and (known := _known_deleted_time(partition)):
+                response.put(index, known)
             elif target.timestamp_ms == LATEST:
                 latest.setdefault(partition, []).append(index)
             else:
@@ -156,6 +162,13 @@ class ListOffsetsHandler:
         if record is None or not offsets:
             return local
         time_ms = lookup.timestamp_ms
+        if time_ms == DELETED_TIME:  # `local` covers the history too, so it is an upper bound
+            oldest = await self._history.run(
+                partition, partial(first_from, offsets=offsets, time_ms=0)
+            )
+            if oldest is not None:
+                local.offset = min(local.offset, oldest[1])
+            return local
         if late_from >= 0:
             if local.offset < 0:
                 late = partial(end_of_late, offsets=offsets, before_ms=time_ms)
@@ -190,7 +203,7 @@ def _check_searches(request: ListOffsetsRequest) -> None:
     searched = Counter(
         (row.topic, row.partition)
         for row in request.partitions
-        if row.timestamp_ms >= 0 or row.timestamp_ms == MAX_TIMESTAMP
+        if row.timestamp_ms >= 0 or row.timestamp_ms in {MAX_TIMESTAMP, DELETED_TIME}
     )
     if max(searched.values(), default=0) > MAX_SEARCHES:
         raise InvalidRequest(
@@ -330,6 +343,8 @@ def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     log = lookup.partition.log
     changes, searched = log.changes, log.plan_search(end=lookup.end)
     try:
+        if lookup.timestamp_ms == DELETED_TIME:
+            return lookup, _find_deleted_time(log, searched)
         if lookup.request.late_from >= 0:
             return lookup, _find_late(lookup, searched)
         is_largest = lookup.timestamp_ms == MAX_TIMESTAMP
@@ -347,6 +362,31 @@ def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     if found is None:
         return lookup, ListOffsetsResult(-1, NO_TIMESTAMP)
     return lookup, ListOffsetsResult(*found)
+
+
+def _known_deleted_time(partition: Partition) -> ListOffsetsResult | None:
+    """Return the result for DELETED_TIME, unless records have to be read for it."""
+    log, history = partition.log, partition.settings.history
+    if partition.first_offset == 0:
+        return ListOffsetsResult(-1, NO_TIMESTAMP)
+    if history is not None and partition.first_offset < log.log_start:
+        deleted_ms = history.row(partition.key.partition).deleted_ms
+    else:
+        deleted_ms = log.deleted_ms if log.base.offset == log.log_start else NO_TIMESTAMP
+    return None if deleted_ms < 0 else ListOffsetsResult(deleted_ms, NO_TIMESTAMP)
+
+
+def _find_deleted_time(log: PartitionLog, searched: TimeSearch) -> ListOffsetsResult:
+    """Add the deleted records that are still in a segment to the log's `deleted_ms`."""
+    newest_ms = searched.newest_before_begin()
+    # Read after `searched` was captured, so it covers every segment that was dropped before.
+    dropped_ms = log.deleted_ms
+    has_front = searched.segments[0].base_offset < searched.begin
+    if newest_ms < 0 and (has_front or dropped_ms < 0):
+        # The records were never here, as in a copy, or compaction has removed them since.
+        oldest = searched.search(0)
+        newest_ms = searched.segments[-1].created_ms if oldest is None else oldest[1]
+    return ListOffsetsResult(max(newest_ms, dropped_ms), NO_TIMESTAMP)
 
 
 def _find_late(lookup: _Lookup, log: TimeSearch) -> ListOffsetsResult:

@@ -170,7 +170,9 @@ class MirrorAppendHandler:
         try:
             if is_expected and row.next_offset > row.expected_offset:
                 resume = min(row.next_offset, read_header(data).base_offset if data else 1 << 62)
-                self._append_gap(partition, resume, now_ms, is_lost=not was_empty)
+                self._append_gap(
+                    partition, resume, now_ms, is_lost=not was_empty, newest_ms=row.deleted_ms
+                )
             # The topic's size limit is not applied: it may have been higher at the source.
             data = data[: size_within(data, most) if is_expected else 0]
             for at, header in iter_runs(data, checks=True):
@@ -212,10 +214,12 @@ class MirrorAppendHandler:
         partition.check_leads()
         return partition
 
-    def _append_gap(self, partition: Partition, end: int, now_ms: int, *, is_lost: bool) -> None:
+    def _append_gap(
+        self, partition: Partition, end: int, now_ms: int, *, is_lost: bool, newest_ms: int = -1
+    ) -> None:
         for begin in range(partition.log.end.offset, end, MAX_GAP)[:MAX_APPEND_BATCHES]:
             stop = Offset(min(end, begin + MAX_GAP))
-            gap = gap_batch(Offset(begin), stop, LeaderEpoch(0), lost=is_lost)
+            gap = gap_batch(Offset(begin), stop, LeaderEpoch(0), lost=is_lost, newest_ms=newest_ms)
             self._append(partition, memoryview(gap), read_header(gap), now_ms)
 
     def _append(

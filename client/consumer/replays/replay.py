@@ -34,21 +34,23 @@ from ringlog.client.errors import (
     RinglogError,
     reworded,
 )
+from ringlog.client.fetch.deleted_times import check_complete
 from ringlog.client.fetch.deserializing import (
     DeserializeFunction,
     from_json,
     is_built_in,
     with_parsed_values,
 )
+from ringlog.client.fetch.gaps import Lost, lost_text
 from ringlog.client.fetch.offsets import MAX_PARTITION
-from ringlog.client.fetch.requests import COMMITTED_END
+from ringlog.client.fetch.requests import COMMITTED_END, LOG_END
 from ringlog.client.network.operations import Operation
 from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import existing_topic
 from ringlog.client.runtime.config import check_number
-from ringlog.client.runtime.units import MAX_TIMESTAMP_MS, as_timestamp, unix_time_s
+from ringlog.client.runtime.units import MAX_TIMESTAMP_MS, as_timestamp
 from ringlog.storage.types import TopicPartition
 
 Bound = Mapping[int, int] | int | datetime | date | None
@@ -58,6 +60,7 @@ RECORDS = 500
 RUN_RECORDS = 16_384
 SLICE_RECORDS = 64
 """So few parsed values stay in the processor's cache, and start no garbage collection."""
+_LOST_HINT = "to replay the other records, give the consumer an on_lost function"
 
 
 class Replay:
@@ -73,9 +76,10 @@ class Replay:
         end: Bound,
         *,
         timeout_ms: int,
-        exact: bool = False,
+        exact: bool = True,
         include_redriven: bool = False,
-        require_complete: bool = False,
+        require_complete: bool | None = None,
+        option: str = "require_complete=False",
     ) -> None:
         """Validate and store the bounds. Nothing is read until the first record is requested.
 
@@ -87,20 +91,28 @@ class Replay:
             exact: As in `Consumer.replay`.
             include_redriven: As in `Consumer.replay`.
             require_complete: As in `Consumer.replay`.
+            option: How the user accepts an incomplete range.
 
         Raises:
             InvalidArgument: A bound is not a mapping, a time or None.
         """
-        self._start = _checked_bound("start", start, exact=exact)
-        self._end = _checked_bound("end", end, exact=exact)
+        self._start = _checked_bound("start", start)
+        self._end = _checked_bound("end", end)
         self.topic = existing_topic(topic)
         self.filter = RecordFilter(
             self._start if isinstance(self._start, int) else None,
             self._end if isinstance(self._end, int) else None,
             exact=exact,
             include_redriven=include_redriven,
-            require_complete=require_complete,
         )
+        self._option = option
+        self._complete_from_ms: int | None = None
+        """The time from which no record may have been deleted."""
+        if isinstance(self._start, int) and require_complete is not False:
+            self._complete_from_ms = self._start if self._start < self.filter.until_ms else None
+        elif self._start is None and require_complete:
+            self._start = {}  # fixes the first offsets, so that no later deletion goes unnoticed
+            self._complete_from_ms = 0
         self.on_progress: Callable[[int, int], object] | None = None
         """Called after each poll with the number of offsets passed, and the number in the range."""
         self._timeout_ms = timeout_ms
@@ -132,6 +144,8 @@ class Replay:
         )
         self._runs.clear()
         reader._poller.filter_by(self.filter, keeps_runs=keeps_runs or self._takes_runs)
+        if reader._on_lost is None:
+            reader._poller.on_lost = self._raise_if_in_range
         # Assign instead of subscribing, since a partition added later has no records in range.
         partitions = sorted(self._ends or (yield from reader._lookups.partitions_of([self.topic])))
         if not self._ends:
@@ -153,17 +167,31 @@ class Replay:
         ends = yield from self._resolve_bound(reader, self._end, partitions, log_ends)
         if isinstance(self._end, int):
             ends = yield from self.filter.find_ends(ends, log_ends, self._timeout_ms)
-        checks_start = self.filter.checks_start and not isinstance(self._start, Mapping)
-        log_starts: dict[TopicPartition, int] = {}
-        if self._start is not None or checks_start:
+        if isinstance(self._start, Mapping):
             log_starts = yield from reader._lookups.find_each(partitions, EARLIEST)
-        if self._start is not None:
-            self._starts = yield from self._resolve_bound(
-                reader, self._start, partitions, log_ends, log_starts
+            self._starts = {one: self._start.get(one.partition, log_starts[one]) for one in ends}
+            yield from self._check_not_beyond_end(reader, log_ends)
+        elif self._start is not None:
+            self._starts = yield from self._resolve_bound(reader, self._start, partitions, log_ends)
+        if self._complete_from_ms is not None:
+            yield from check_complete(
+                reader._lookups.find_each, partitions, self._complete_from_ms, option=self._option
             )
-        if checks_start:
-            yield from self.filter.check_start(reader._lookups.find_each, log_starts)
         self._ends = {one: min(ends[one], log_ends[one]) for one in partitions}
+
+    def _check_not_beyond_end(
+        self, reader: ConsumerCore, committed_ends: Mapping[TopicPartition, int]
+    ) -> Operation[None]:
+        """Raise for a start that the log has not reached, even with its open transactions."""
+        beyond = [one for one, offset in self._starts.items() if offset > committed_ends[one]]
+        log_ends = (yield from reader._lookups.find_each(beyond, LOG_END)) if beyond else {}
+        for one, end in log_ends.items():
+            if self._starts[one] > end:
+                raise OffsetOutOfRange(
+                    f"offset {self._starts[one]} is beyond the end of {one}, which is {end}",
+                    hint="if the topic was recreated or restored, the offset belongs to its old "
+                    "records; replay from a time, or without a start",
+                )
 
     def next_records(self, reader: ConsumerCore) -> Operation[Iterable[Record] | None]:
         """Return the next records, possibly none, or None when the replay is finished.
@@ -187,8 +215,8 @@ class Replay:
         """Decode `_runs`. Stop early at a value that does not parse, or soon after a close."""
         count = 0
         while self._runs:
-            (partition, batch), end = self._runs[0]
-            is_filtered = self.filter.must_filter(partition, batch)
+            (_, batch), end = self._runs[0]
+            is_filtered = self.filter.must_filter(batch)
             for index in range(0, len(batch), SLICE_RECORDS):
                 self._index = index
                 records = batch[index : index + SLICE_RECORDS]
@@ -289,17 +317,24 @@ class Replay:
         end = self._end
         return partition.partition in end if isinstance(end, Mapping) else end is not None
 
+    def _raise_if_in_range(self, lost: Lost) -> None:
+        """Fail at records that were lost to damage, unless a poll has only read past the end."""
+        if lost.from_offset < self._ends[lost.partition]:
+            raise OffsetOutOfRange(lost_text(lost), hint=_LOST_HINT)
+
     @contextmanager
     def _rewriting_hints(self, reader: ConsumerCore) -> Iterator[None]:
         """Rewrite error hints in terms of `start`, since a replay cannot seek or reset offsets."""
         try:
             yield
         except OffsetOutOfRange as error:
+            if error.hint == _LOST_HINT:
+                raise
             hint = (
                 "retention or delete_records removed records before the replay reached "
                 "them; restart the replay"
             )
-            if isinstance(self._start, Mapping):
+            if self._start and isinstance(self._start, Mapping):
                 hint = f"pass an offset within that range as `start`; if you did, {hint}"
             raise reworded(error, hint=hint) from None
         except DeserializationFailed as error:
@@ -340,25 +375,21 @@ class Replay:
         bound: _Resolved,
         partitions: list[TopicPartition],
         missing: Mapping[TopicPartition, int],
-        unnamed: Mapping[TopicPartition, int] | None = None,
     ) -> Operation[dict[TopicPartition, int]]:
         """Resolve `bound` to an offset for each partition.
 
-        `missing` supplies the offset where no record is as recent as the timestamp. `unnamed`
-        supplies it for partitions that a mapping omits.
+        `missing` supplies the offset where no record is as recent as the timestamp, and for
+        partitions that a mapping omits.
         """
         if bound is None:
             return dict(missing)
         if isinstance(bound, int):
             found = yield from reader._lookups.find_times(dict.fromkeys(partitions, bound))
             return {one: missing[one] if at is None else at for one, at in found.items()}
-        rest = unnamed or missing
-        return {one: bound.get(one.partition, rest[one]) for one in partitions}
+        return {one: bound.get(one.partition, missing[one]) for one in partitions}
 
 
-def _checked_bound(name: str, bound: Bound, *, exact: bool) -> _Resolved:
-    if isinstance(bound, datetime) and not exact:
-        return min(MAX_TIMESTAMP_MS, max(0, round(unix_time_s(bound) * 1000)))
+def _checked_bound(name: str, bound: Bound) -> _Resolved:
     if isinstance(bound, date):
         return as_timestamp(bound)
     if isinstance(bound, Mapping):

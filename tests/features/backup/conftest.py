@@ -7,6 +7,7 @@ import pytest
 
 from ringlog.archive.selection import find_archive
 from ringlog.client import Admin, Consumer
+from ringlog.client.fetch.gaps import accept_gaps
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 
@@ -75,7 +76,9 @@ def flip(path, marker):
 def contents(broker, topic="t", **options):
     """Return every record of a topic, and each partition's first and next offset."""
     with (
-        Consumer(bootstrap_servers=broker.address, **options) as consumer,
+        Consumer(
+            bootstrap_servers=broker.address, **{"on_lost": accept_gaps} | options
+        ) as consumer,
         Admin(broker.address, **options) as admin,
     ):
         records = [

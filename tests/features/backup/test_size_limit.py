@@ -59,7 +59,7 @@ def test_a_topic_that_is_no_longer_compacted(site):
         overwrite(source, lambda: site.now(source))
         unchanged = ("--config", "cleanup.policy=delete", "--suffix", ".old")
         assert "above its retention.bytes" in site.restore(target, *unchanged)
-        admin.alter_topic("t", {"cleanup.policy": "delete"})
+        admin.alter_topic("t", {"cleanup.policy": "delete", "retention.ms": -1})
         site.now(source)
         assert "retention.bytes" not in site.restore(target)
         assert contents(target) == contents(source)

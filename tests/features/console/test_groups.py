@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client import BatchProducer, Consumer, TooManyDeadLetters
 from ringlog.services.console import dead_letters
-from tests.fixtures import gaps
+from tests.fixtures import deleted_records, gaps
 from tests.fixtures.console import MARKUP, fail_records
 from tests.fixtures.waiting import until
 
@@ -257,3 +257,13 @@ def test_discard_all_takes_one_confirmation_that_names_the_reasons(broker, brows
     assert "order 0 not found" in form.text
     assert "Discarded 30" in form.submit(confirm="billing").text
     assert pending(admin) == []
+
+
+def test_a_time_before_deleted_records_is_shown_as_incomplete(broker, browser, admin):
+    deleted_records.create(broker.address)
+    admin.reset_group("billing", "t", "latest", create=True)
+    early = "2023-11-14T22:00"
+    preview = browser.open("/groups/billing/reset", topic="t", to="time", time=early)
+    assert "the range is incomplete" in preview.text
+    assert "Reset to these offsets" not in preview.text
+    assert "the range is incomplete" in browser.open("/topics/t", start="time", time=early).text

@@ -5,7 +5,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer, TopicPartition
 from ringlog.client.consumer.config import OffsetReset
 from ringlog.client.errors import InvalidArgument, OffsetOutOfRange
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from tests.fixtures.clients import Clients, fill, make_topic, read
 from tests.fixtures.waiting import until
 

@@ -10,8 +10,8 @@ import pytest
 
 import ringlog
 from ringlog import queue
-from ringlog.client import Admin, BatchProducer, TopicPartition
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client import Admin, BatchProducer, OffsetOutOfRange, TopicPartition
+from ringlog.client.fetch.gaps import Lost, accept_gaps
 from ringlog.services.console.browse import Filter, read_page
 from ringlog.tools.cli import main
 from tests.fixtures import gaps
@@ -124,7 +124,9 @@ def test_time_lookup_finds_the_next_record_that_is_left(broker):
 
 
 def test_position_and_lag_pass_a_gap_at_the_end(ends_in_a_gap):
-    with consumer_of(ends_in_a_gap, "t", auto_offset_reset="earliest") as consumer:
+    with consumer_of(
+        ends_in_a_gap, "t", auto_offset_reset="earliest", on_lost=accept_gaps
+    ) as consumer:
         assert offsets(read(consumer, len(KEPT))) == KEPT
         until(lambda: consumer.poll(0.01) == [] and consumer.position(T0) == GAP_END)
         assert consumer.lag() == {T0: 0}
@@ -171,7 +173,7 @@ def test_group_reaches_the_end_of_a_compacted_topic(compacted, mode):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_group_passes_a_gap_at_the_end(ends_in_a_gap, mode):
-    with member(ends_in_a_gap, group_mode=mode, on_lost=None) as consumer:
+    with member(ends_in_a_gap, group_mode=mode, on_lost=accept_gaps) as consumer:
         assert finish(consumer) == KEPT
     progress = gaps.finished(ends_in_a_gap, end=GAP_END)
     assert (progress.lag, progress.lost) == (0, 2)
@@ -244,7 +246,7 @@ def test_retry_that_was_lost_to_damage_is_reported(tmp_path):
 
 
 def test_committing_the_offset_after_the_last_record_does_not_move_back(ends_in_a_gap):
-    with member(ends_in_a_gap, ack_policy="commit", on_lost=None) as consumer:
+    with member(ends_in_a_gap, ack_policy="commit", on_lost=accept_gaps) as consumer:
         for expected in KEPT:
             (record,) = read(consumer, 1)
             assert record.offset == expected
@@ -367,7 +369,10 @@ def test_redrive_passes_a_dead_letter_that_was_lost_to_damage(tmp_path):
 )
 def test_consume_command_reads_to_the_end(ends_in_a_gap, capfd, options, expected):
     capfd.readouterr()
-    assert main(["consume", "t", "-b", ends_in_a_gap, "--until-end", *options]) == 0
+    assert (
+        main(["consume", "t", "-b", ends_in_a_gap, "--until-end", "--allow-incomplete", *options])
+        == 0
+    )
     assert capfd.readouterr().out.split() == [f"[{key}]" for key in expected]
 
 
@@ -426,3 +431,12 @@ def test_queue_reader_passes_a_loss(tmp_path):
     asyncio.run(with_queue(put))
     gaps.damage_and_repair(tmp_path, b"damaged")
     assert asyncio.run(with_queue(get)) == ["first", "last"]
+
+
+def test_records_lost_to_damage_fail_a_replay_and_the_consume_command(ends_in_a_gap, capfd):
+    with consumer_of(ends_in_a_gap, "t") as consumer:
+        assert offsets(consumer.replay("t", end={0: END})) == KEPT
+        with pytest.raises(OffsetOutOfRange, match="on_lost"):
+            list(consumer.replay("t"))
+    assert main(["consume", "t", "-b", ends_in_a_gap, "--until-end"]) == 3
+    assert "--allow-incomplete" in capfd.readouterr().err

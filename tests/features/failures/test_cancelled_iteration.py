@@ -94,10 +94,10 @@ def test_an_incomplete_range_never_looks_finished(broker):
             admin.delete_records("t", 0, 2)
         since_ms = (await anext(consumer.replay("t"))).timestamp - 1_000
         for replay in (consumer.replay, consumer.replay_arrow):
-            assert await anext(replay("t", since_ms))
-            items = replay("t", since_ms, require_complete=True)
+            assert await anext(replay("t", since_ms, require_complete=False))
+            items = replay("t", since_ms)
             for _ in range(2):
-                with pytest.raises(OffsetOutOfRange, match="before offset 2"):
+                with pytest.raises(OffsetOutOfRange, match="is incomplete"):
                     await anext(items)
 
     with_consumer(broker, work)

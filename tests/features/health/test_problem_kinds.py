@@ -4,13 +4,17 @@ A scenario is a generator with three steps. It yields a system without the probl
 problem and yields again, and then removes the cause. Most scenarios run on simulated time.
 """
 
+import dataclasses
 import socket
 import threading
 from contextlib import ExitStack
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
+from ringlog.broker.config.topic import SETTINGS
+from ringlog.broker.groups.retention_holds import RetentionHolds
 from ringlog.broker.health import monitor
 from ringlog.broker.replicas.damage import LOST_RETRY_MS
 from ringlog.broker.replicas.reconfiguration import STALL_MS
@@ -455,11 +459,33 @@ def let_segments_wait_for_their_upload(stage):
     back_up = ["backup", "now", "-b", stage.address]
     assert main(back_up) == 0
     yield admin
-    admin.create_topic("old", config={"remote.storage.enable": "true", "local.retention.bytes": 0})
+    tiered = {"remote.storage.enable": "true", "retention.ms": -1, "local.retention.bytes": 0}
+    admin.create_topic("old", config=tiered)
     with BatchProducer(stage.address) as producer:
         producer.send("old", b"value").result()
     yield
     assert main(back_up) == 0
+
+
+def abandon_a_group(stage, lacking_bytes=0):
+    short = dataclasses.replace(SETTINGS["retention.ms"], default="1")
+    stage.enter_context(patch.dict(SETTINGS, {"retention.ms": short}))
+    stage.patch(RetentionHolds, "_lacking_bytes", lambda *_: lacking_bytes)
+    admin = stage.start(retention_check_interval_ms=50, disk_check_interval_ms=50)
+    admin.reset_group("g", "t", "latest", create=True)
+    yield admin
+    with BatchProducer(stage.address) as producer:
+        producer.send("t", b"value")
+    yield
+    admin.reset_group("g", "t", "latest")
+
+
+scenario("retention_held")(abandon_a_group)
+
+
+@scenario("retention_overtook")
+def abandon_a_group_on_a_filling_disk(stage):
+    yield from abandon_a_group(stage, lacking_bytes=1)
 
 
 @scenario("backup_ended")

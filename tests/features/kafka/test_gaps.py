@@ -165,6 +165,10 @@ def test_compacted_topic_is_created_described_and_altered(broker):
         assert described()["cleanup.policy"] == "compact"
         refused = error_of(change_policy(cka.AlterConfigOpType.APPEND, "shrink"))
         assert refused.code() == ck.KafkaError.INVALID_CONFIG
+        refused = error_of(change_policy(cka.AlterConfigOpType.APPEND, "delete"))
+        assert "explicit retention.ms" in refused.str()
+        with Admin(broker.address) as native:
+            native.alter_topic("state", {"retention.ms": "7d"})
         result(change_policy(cka.AlterConfigOpType.APPEND, "compact,delete"))
         assert described()["cleanup.policy"] == "compact,delete"
 

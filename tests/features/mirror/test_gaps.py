@@ -1,8 +1,8 @@
 """A mirror copies topics in which some offsets have no record."""
 
 from ringlog.client import BatchProducer, TopicPartition
-from ringlog.client.fetch.fetcher import Lost
-from tests.fixtures import gaps
+from ringlog.client.fetch.gaps import Lost
+from tests.fixtures import deleted_records, gaps
 from tests.fixtures.clients import consumer_of
 from tests.fixtures.waiting import until
 
@@ -108,3 +108,10 @@ def test_copying_continues_after_compaction_has_removed_a_producer_id(pair):
     gaps.write(first.address, ["b"])
     pair.copy("t")
     assert keys(pair.second) == {0: "a", 1: "a", 2: "b"}
+
+
+def test_the_standby_knows_the_time_of_records_that_were_deleted_before_the_copy(pair):
+    deleted_records.create(pair.first.address)
+    pair.copy("t")
+    pair.lose_first()
+    deleted_records.check(pair.second.address)

@@ -174,7 +174,7 @@ def test_position_topic_is_compacted_or_reported(small_shop, caplog):
         small_shop.drain(broker.address)
         assert admin.describe_topic("ringlog-outbox.shop").config["cleanup.policy"] == "compact"
         assert "compacted" not in caplog.text
-        admin.alter_topic("ringlog-outbox.shop", {"cleanup.policy": "delete"})
+        admin.alter_topic("ringlog-outbox.shop", {"cleanup.policy": "delete", "retention.ms": -1})
         small_shop.drain(broker.address)
     assert "topic alter ringlog-outbox.shop --config cleanup.policy=compact" in caplog.text
 

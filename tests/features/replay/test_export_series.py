@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
-from ringlog.client import BatchProducer, OffsetOutOfRange
+from ringlog.client import BatchProducer
 
 TIME_MS = 1_700_000_000_000
 TEXTS = ["", "007", "=A1", 'a,"b"\r\nc', "é🙂", "null", "[not JSON"]
@@ -238,18 +238,6 @@ def test_a_column_that_was_always_null_takes_a_type_later(site):
     assert parquet.read_table(second)["note"].to_pylist() == [None, "late"]
 
 
-def test_a_range_that_may_lack_its_start_says_so(site):
-    site.send(range(4), range(TIME_MS, TIME_MS + 4))
-    site.admin.delete_records("t", 0, 2)
-    for words in (["export", "t", "-"], ["consume", "t", "--exact", "--until-end"]):
-        assert site.run(*words, "--since", TIME_MS + 3, "--require-complete").count("\n") == 1
-        assert site.run(*words, "--since", TIME_MS).count("\n") == 2
-        assert "may be incomplete" in site.err
-        assert not site.run(*words, "--since", TIME_MS, "--require-complete", code=3)
-    with pytest.raises(OffsetOutOfRange, match="t-0 before offset 2"):
-        site.consumer().replay_arrow("t", TIME_MS, require_complete=True).read_all()
-
-
 def test_wide_and_deep_values_do_not_stop_an_export(site):
     events = [{f"kind {kind}": dict.fromkeys(map(str, range(200)), 1)} for kind in range(11)]
     deep = b'{"deep":' + b"[" * 600 + b"NaN" + b"]" * 600 + b"}"
@@ -275,19 +263,3 @@ def test_half_a_surrogate_pair_is_kept_or_refused(site, cut):
 def test_pandas_keeps_large_optional_ids(site):
     site.send([{"other": 1}, {"id": 2**60 + 1}])
     assert int(site.consumer().replay_arrow("t", fields=True).read_pandas()["id"][1]) == 2**60 + 1
-
-
-def test_a_range_by_position_warns_too_and_names_an_emptied_partition(site, caplog):
-    site.admin.create_topic("t", partitions=2)
-    site.send(range(4), range(TIME_MS, TIME_MS + 4), partition=0)
-    site.admin.delete_records("t", 0, 2)
-    for since_ms, count, warns in ((TIME_MS + 3, 1, False), (TIME_MS, 2, True)):
-        caplog.clear()
-        assert len(list(site.consumer().replay("t", since_ms))) == count
-        assert ("t-0 before offset 2" in caplog.text) == warns
-        assert site.run("consume", "t", "--until-end", "--since", since_ms).count("\n") == count
-        assert site.err.count("may be incomplete") == warns
-    site.send([0], [TIME_MS], partition=1)
-    site.admin.delete_records("t", 1, 1)
-    with pytest.raises(OffsetOutOfRange, match=r"no record is left in t-1.*omit require_complete"):
-        list(site.consumer().replay("t", TIME_MS + 3, require_complete=True))

@@ -1,4 +1,4 @@
-"""Exact time ranges, the warning about positions, and copies that were redriven."""
+"""Exact time ranges, and copies that were redriven."""
 
 import asyncio
 import random
@@ -29,29 +29,18 @@ def values(records):
     return [int(one.value) for one in records]
 
 
-def test_an_exact_range_ignores_the_order_and_a_position_warns(site, caplog):
+def test_a_range_is_exact_unless_it_asks_for_positions(site):
     send_seconds(site, 1, 9, 4, 2, 8, 3, 5)
     consumer = site.consumer()
-    assert values(consumer.replay("t", at(3), at(5), exact=True)) == [4, 3]
-    assert not caplog.text
-    assert values(consumer.replay("t", end=at(5))) == [1]
-    assert values(consumer.replay("t", start=at(8))) == [9, 4, 2, 8, 3, 5]
-    assert caplog.text.count("use exact=True") == 2
+    assert values(consumer.replay("t", at(3), at(5))) == [4, 3]
+    assert len(values(consumer.replay("t", START.min, START.max))) == 7
+    assert values(consumer.replay("t", end=at(5), exact=False)) == [1]
+    assert values(consumer.replay("t", start=at(8), exact=False)) == [9, 4, 2, 8, 3, 5]
 
     bounds = ("--since", at(3).isoformat(), "--until", at(5).isoformat())
-    assert site.run("consume", "t", "--exact", *bounds) == "4\n3\n"
-    assert site.run("consume", "t", "--exact", "--last=2", *bounds[2:]) == "2\n3\n"
-    assert site.run("consume", "t", *bounds) == ""
-    assert "use --exact" in site.err
-
-
-def test_disorder_far_beyond_the_end_is_noticed_by_sampling(site, caplog, monkeypatch):
-    monkeypatch.setattr("ringlog.client.consumer.replays.time_range.CHECK_BYTES", 1)
-    consumer = site.consumer()
-    for month in (1, 10, 11, 12, 2, 3):
-        site.send([bytes(100_000)] * 3, [NOW_MS + 1000 * month] * 3)
-        assert len(list(consumer.replay("t", end=at(2)))) == 3
-        assert ("out of order" in caplog.text) == (month in {2, 3})
+    assert site.run("consume", "t", *bounds) == "4\n3\n"
+    assert site.run("consume", "t", "--last=2", *bounds[2:]) == "2\n3\n"
+    assert site.run("consume", "t", "--no-exact", *bounds) == ""
 
 
 def test_an_exact_range_finds_late_records_after_many_rounds_of_search(site, monkeypatch):
@@ -82,7 +71,7 @@ def count_calls(monkeypatch, module, name):
     return calls
 
 
-def test_ordered_data_is_searched_once_and_only_the_range_is_read(site, monkeypatch, caplog):
+def test_ordered_data_is_searched_once_and_only_the_range_is_read(site, monkeypatch):
     site.send([bytes(600_000)] * 30, range(NOW_MS, NOW_MS + 30_000, 1000))
     consumer = site.consumer()
     decoded = count_calls(monkeypatch, record_decoder, "check_batch")
@@ -91,8 +80,6 @@ def test_ordered_data_is_searched_once_and_only_the_range_is_read(site, monkeypa
     searched = count_calls(monkeypatch, late_records, "oldest_in")
     assert [one.offset for one in consumer.replay("t", at(6), at(8), exact=True)] == [6, 7]
     assert len(searched) <= 3
-    assert len(list(consumer.replay("t", at(6), at(8)))) == 2
-    assert "out of order" not in caplog.text
 
 
 def test_a_leader_that_cannot_search_is_read_to_its_end(site, monkeypatch):

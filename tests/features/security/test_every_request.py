@@ -22,6 +22,7 @@ from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest, 
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
+from ringlog.client.protocol.retention import SlowestGroupsRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.secured import SecuredBroker
@@ -60,6 +61,7 @@ CASES = [
     Case(m.DescribeBrokerRequest(), DESCRIBE),
     Case(c.DescribeClusterRequest(), DESCRIBE),
     Case(CanStopRequest(0), DESCRIBE),
+    Case(SlowestGroupsRequest(0, []), "", "NOT_AUTHORIZED"),
     Case(InSyncRequest(0), "", "NOT_AUTHORIZED"),
     Case(c.MakePlanRequest("replication", -1, -1, 0, WAIT, "t", 3), ALTER, "NEEDS_CLUSTER"),
     Case(c.ListPlansRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),

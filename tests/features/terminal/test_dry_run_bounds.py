@@ -152,7 +152,7 @@ def test_the_real_change_gives_megabytes_if_a_part_has_expired(broker, piped):
 
 def test_uploaded_records_that_are_still_local_count_once(piped, tmp_path):
     with LocalBroker(object_store=tmp_path.as_uri()) as broker, Admin(broker.address) as admin:
-        admin.create_topic("events", config={"remote.storage.enable": "true"})
+        admin.create_topic("events", config={"remote.storage.enable": "true", "retention.ms": "7d"})
         broker.produce("events", *(random.randbytes(10_000) for _ in range(200)))
         assert piped("backup", "now", "-b", broker.address).code == 0
         until(lambda: admin.describe_topic("events").partitions[0].remote_bytes > 2_000_000)

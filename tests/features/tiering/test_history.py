@@ -4,11 +4,12 @@ import shutil
 
 import pytest
 
-from ringlog.client import Admin
+from ringlog.client import Admin, Consumer
 from ringlog.client.errors import InvalidConfig, OffsetOutOfRange
 from tests.features.backup.conftest import contents
 from tests.features.backup.workloads import next_checkpoint
 from tests.features.tiering.conftest import (
+    EPOCH_MS,
     TIERED,
     alter,
     create,
@@ -183,3 +184,20 @@ def test_settings_that_cannot_be_tiered_are_refused_in_both_orders(site):
                 admin.alter_topic(f"other{number}", TIERED)
     with site.target() as broker, pytest.raises(InvalidConfig, match="needs an object store"):
         create(broker)
+
+
+def test_a_range_is_complete_until_the_history_has_deleted_a_record_of_it(site):
+    def count(since_ms):
+        with Consumer(bootstrap_servers=broker.address) as consumer:
+            return sum(1 for _ in consumer.replay("t", EPOCH_MS + since_ms))
+
+    with start(site) as broker:
+        create(broker, partitions=1)
+        fill(broker, partitions=(0,), time_of=lambda number: number or 1000)
+        offload(broker)
+        assert count(0) == 400
+        alter(broker, {"retention.bytes": "50000"})
+        rounds_until(broker, lambda: rows(broker)[0].log_start > 0)
+        assert count(1001) == 0
+        with pytest.raises(OffsetOutOfRange, match="is incomplete"):
+            count(1000)

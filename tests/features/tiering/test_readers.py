@@ -52,7 +52,8 @@ def test_searches_and_exact_ranges_find_what_they_found_in_the_log(site):
         begin, end = (datetime.fromtimestamp((EPOCH_MS + one) / 1000, UTC) for one in (50, 100))
         with Consumer(bootstrap_servers=broker.address) as consumer:
             exact = sorted(
-                (one.partition, one.offset) for one in consumer.replay("t", begin, end, exact=True)
+                (one.partition, one.offset)
+                for one in consumer.replay("t", begin, end, require_complete=False)
             )
         return [search(broker, one) for one in wanted], exact
 

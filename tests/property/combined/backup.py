@@ -127,7 +127,9 @@ def disaster(run):
 def _offload(run):
     """Move all records to the store. A compacted topic cannot be tiered."""
     run.note("tiered")
-    run.system.admin.alter_topic(TOPIC, {"remote.storage.enable": "true", "local.retention.ms": 1})
+    run.system.admin.alter_topic(
+        TOPIC, {"remote.storage.enable": "true", "retention.ms": "7d", "local.retention.ms": 1}
+    )
     broker = run.system.broker
     rounds_until(broker, lambda: not any(row.size_bytes for row in rows(broker)))
 

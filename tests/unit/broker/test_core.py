@@ -199,7 +199,7 @@ def test_retention_pass_is_split_into_slices() -> None:
 
     bench.core.partitions.on_state_change = bench.core._cleaner.check = lambda _spy: None
     bench.core._cleaner.goes_before_retention = lambda _spy: False
-    bench.core.tiering.retention.check = lambda _spy: None
+    bench.core.tiering.retention.check = bench.core.holds.check = lambda _spy: None
     bench.core._open_partitions = lambda: [Spy()] * (RETENTION_SLICE + 10)  # type: ignore[method-assign, list-item]  # a spy
     bench.advance(1300)
     assert len(looked_at) == RETENTION_SLICE + 10

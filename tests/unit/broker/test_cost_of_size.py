@@ -117,7 +117,7 @@ def test_the_reactor_and_the_flush_thread_do_no_more_for_a_larger_log():
 DELETIONS = {
     "retention": lambda bench: (bench.alter(retention_bytes="0"), bench.advance(80_000)),
     "request": lambda bench: bench.delete_records(-1),
-    "local retention": lambda bench: bench.partition().delete_local_segments(1020),
+    "local retention": lambda bench: bench.partition().expire_below(1020),
 }
 
 

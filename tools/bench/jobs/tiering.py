@@ -40,7 +40,7 @@ _SETTINGS = (
     "backup_interval_ms = 1_000\nretention_check_interval_ms = 1_000\n"
     "backup_check_bytes_per_second = 0\n"
 )
-_TIERED = {"remote.storage.enable": "true", "local.retention.bytes": "0"}
+_TIERED = {"remote.storage.enable": "true", "retention.ms": "-1", "local.retention.bytes": "0"}
 _WAIT_S = 600
 _RATIOS = {"ratio": "Speed / the first", "low": "Lowest", "high": "Highest"}
 

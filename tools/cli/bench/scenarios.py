@@ -46,6 +46,7 @@ from ringlog.tools.bench.scenarios import (
     services,
     small_requests,
     start,
+    time_ranges,
     values,
 )
 from ringlog.tools.bench.scenarios.features import (
@@ -124,6 +125,12 @@ def _replay(data_dir: Path | None, **sizes: int) -> Outcome:
     The baseline reads and decodes the segment files directly.
     """
     return of_comparisons(replay.measure(data_dir, **sizes))
+
+
+@scenario("time-ranges", shared.records(1_000_000), shared.batch_records, *shared.RATES)
+def _time_ranges(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure exact replays of ordered records against replays by position."""
+    return of_comparisons(time_ranges.measure(data_dir, **sizes))
 
 
 @scenario(

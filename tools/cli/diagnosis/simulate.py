@@ -48,6 +48,11 @@ PROGRESS_INTERVAL_S = 5
 @click.option("--transactions", is_flag=True, help="Run transactional workers as the clients.")
 @click.option("--tiered", is_flag=True, help="Use a tiered topic, and an object store that fails.")
 @click.option(
+    "--retention",
+    is_flag=True,
+    help="Use default retention with a slow group, an abandoned group and a filling disk.",
+)
+@click.option(
     "--overload",
     is_flag=True,
     help="Instead of random faults for --steps, run a slow broker through a spike and a backlog.",
@@ -73,6 +78,7 @@ def command(  # noqa: PLR0913  one argument for each option
     transactions: bool,
     tiered: bool,
     overload: bool,
+    retention: bool,
     is_shrunk: bool,
     quiet: bool,
     scale: tuple[int, ...],
@@ -92,12 +98,20 @@ def command(  # noqa: PLR0913  one argument for each option
     if overload and (tiered or transactions or scale or is_shrunk or without):
         others = "--tiered, --transactions, --scale, --shrink or --without"
         raise click.UsageError(f"--overload cannot be combined with {others}")
+    if retention and (tiered or transactions or overload or scale):
+        others = "--tiered, --transactions, --overload or --scale"
+        raise click.UsageError(f"--retention cannot be combined with {others}")
     if scale:
         return _measure(scale, seed)
     events, failed, started_s = 0, 0, time.process_time()
     progress = _progress_printer(seed, count, steps, is_silent=quiet or trace)
     run = partial(
-        run_seed, progress=progress, transactions=transactions, tiered=tiered, overload=overload
+        run_seed,
+        progress=progress,
+        transactions=transactions,
+        tiered=tiered,
+        overload=overload,
+        retention=retention,
     )
     for number in range(seed, seed + count):
         result = run(number, steps, without, print if trace else None)

@@ -4,8 +4,7 @@
   escaped only if standard output is a terminal.
 - `--until-end` stops when every partition reaches the end offset that it had at the start, or the
   offset that compaction has reached since, so that no key is missed.
-- `--since` and `--until` are positions, as in `Consumer.replay`: each partition starts or ends at
-  its first record at or after that time. With `--exact`, they select each record by its time.
+- `--since` and `--until` select each record by its time, as in `Consumer.replay`.
 - If one partition fails, the others are read to their end before its error is raised.
 
 Reading with `--group` is implemented in `consume_group`.
@@ -16,7 +15,7 @@ import heapq
 import sys
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from itertools import islice
 from typing import Any
@@ -34,6 +33,8 @@ from ringlog.client.errors import (
     RinglogError,
     reworded,
 )
+from ringlog.client.fetch.deleted_times import check_complete
+from ringlog.client.fetch.gaps import Lost, accept_gaps, lost_text
 from ringlog.client.protocol.offset_gaps import count_records
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
@@ -63,6 +64,8 @@ SEARCH_TIMEOUT_MS = 30_000
 PARTITION_ERRORS = (BrokerError, CorruptRecord)
 """Errors that affect a single partition, so that the others can still be read."""
 
+_LOST_HINT = "to read past such gaps, add --allow-incomplete"
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _Range:
@@ -77,7 +80,7 @@ class _Range:
     until_end: bool
     exact: bool
     include_redriven: bool
-    require_complete: bool
+    require_complete: bool | None
 
     def check(self, topics: Sequence[str], group_id: str | None) -> None:
         """Raise InvalidArgument if the options contradict each other."""
@@ -97,7 +100,6 @@ class _Range:
                     "partitions and keeps their offsets",
                     hint="omit one of the two options; `ringlog group reset` moves a group",
                 )
-        _reject_together(exact=self.exact, group=group_id)
         if self.require_complete and self.since is None:
             raise InvalidArgument("--require-complete needs --since", hint="add that option")
         _reject_together(include_redriven=self.include_redriven, group=group_id)
@@ -119,15 +121,18 @@ class _Range:
 
     @cached_property
     def filter(self) -> RecordFilter:
-        """The selection of records, which is that of a replay with `--exact`."""
+        """The selection of records, which is that of a replay."""
         return RecordFilter(
             self.since,
             self.until,
             exact=self.exact,
-            include_redriven=self.include_redriven or not self.exact,
-            require_complete=self.require_complete,
-            option="--exact",
+            include_redriven=self.include_redriven,
         )
+
+    @property
+    def on_lost(self) -> Callable[[Lost], None]:
+        """What happens at records that were deleted or lost before they were read."""
+        return accept_gaps if self.require_complete is False else _raise_lost
 
     @property
     def is_past(self) -> bool:
@@ -174,17 +179,19 @@ class _Range:
     help="Exit at this time. Starts at the beginning unless another option sets the start.",
 )
 @click.option(
-    "--exact",
-    is_flag=True,
-    help="Select each record by its time, even if times are out of order, and leave out copies "
-    "that were redriven for one group. Otherwise --since and --until are positions.",
+    "--exact/--no-exact",
+    default=True,
+    help="Select each record by its time, which is the default, or take --since and --until as "
+    "positions in the log.",
 )
 @click.option(
-    "--require-complete",
-    is_flag=True,
-    help="With --since: fail if records of the range may have been deleted, instead of warning.",
+    "--require-complete/--allow-incomplete",
+    default=None,
+    help="Whether to fail if records that were asked for have been deleted. Default: fail.",
 )
-@click.option("--include-redriven", is_flag=True, help="With --exact, keep those copies.")
+@click.option(
+    "--include-redriven", is_flag=True, help="Keep copies that were redriven for one group."
+)
 @click.option(
     "--last",
     type=click.IntRange(1, sys.maxsize),
@@ -280,6 +287,7 @@ def command(  # noqa: PLR0913  one parameter per option
             max_records=max_records,
             from_beginning=span.from_beginning,
             until_end=span.until_end,
+            on_lost=span.on_lost,
         )
     else:
         _read_without_group(topics, span, write, max_records, bootstrap_servers, {})
@@ -322,14 +330,14 @@ def _read_without_group(
         bootstrap_servers=bootstrap_servers,
         client_id="ringlog-consume",
         auto_offset_reset=span.offset_reset,
+        on_lost=span.on_lost,
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
         _assign_partitions(consumer, topics, span)
         for partition, offset in starts.items():
             consumer.seek(*partition, offset)
         if span.since is not None:
-            _check_start(consumer, span.filter, bootstrap_servers)
-            consumer.seek_to_timestamp(span.since)
+            _seek_to_time(consumer, span.since, must_be_whole=span.require_complete is not False)
         if span.waits_for_new_records and sys.stdout.isatty() and sys.stderr.isatty():
             say("waiting for new records; use --from-beginning for older records")
         formatter = _CountingFormatter(write)
@@ -340,8 +348,7 @@ def _read_without_group(
 
 
 def _assign_partitions(consumer: Consumer, topics: Sequence[str], span: _Range) -> None:
-    if span.exact or span.since is not None:
-        consumer._poller.filter_by(span.filter)  # noqa: SLF001 as in `replay`
+    consumer._poller.filter_by(span.filter)  # noqa: SLF001 as in `replay`
     if not span.partition:
         consumer.subscribe(topics)
     else:
@@ -352,25 +359,22 @@ def _assign_partitions(consumer: Consumer, topics: Sequence[str], span: _Range) 
                 consumer.seek(topics[0], number, span.offset)
 
 
-def _check_start(consumer: Consumer, wanted: RecordFilter, bootstrap_servers: str | None) -> None:
-    """Warn or raise if records after `--since` may have been deleted."""
-    if not wanted.checks_start:
+def _raise_lost(lost: Lost) -> None:
+    raise OffsetOutOfRange(lost_text(lost), hint=_LOST_HINT)
+
+
+def _seek_to_time(consumer: Consumer, since_ms: int, *, must_be_whole: bool) -> None:
+    if not must_be_whole:
+        consumer.seek_to_timestamp(since_ms)
         return
-    partitions = consumer.assignment
-    if wanted.is_strict:
-        log_starts = consumer.beginning_offsets(sorted(partitions))
-    else:
-        # A lookup would wait for a partition without a leader, and hold up the others. Reading
-        # reports such a partition.
-        with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
-            log_starts = {
-                TopicPartition(topic, row.partition): row.log_start
-                for topic in sorted({one.topic for one in partitions})
-                for row in admin.describe_topic(topic).partitions
-                if (topic, row.partition) in partitions and end_offset_error(topic, row) is None
-            }
+    # `seek_to_timestamp` would look an offset up again if it is deleted before the first fetch.
+    partitions = sorted(consumer.assignment)
+    ends = consumer.end_offsets(partitions, past_transactions=True)
+    for partition, offset in consumer.offsets_for_times(dict.fromkeys(ends, since_ms)).items():
+        consumer.seek(*partition, ends[partition] if offset is None else offset)
     find_each = consumer._lookups.find_each  # noqa: SLF001 as in `replay`
-    consumer._run(wanted.check_start(find_each, log_starts))  # noqa: SLF001 as above
+    check = check_complete(find_each, partitions, since_ms, option="--allow-incomplete")
+    consumer._run(check)  # noqa: SLF001 as above
 
 
 def _seek_to_last(
@@ -455,6 +459,8 @@ def _copy(
         if errors:
             raise errors[0]
     except OffsetOutOfRange as error:  # raised by either `poll` or `position`
+        if error.hint == _LOST_HINT:
+            raise
         raise reworded(error, hint="give an --offset in that range, or --from-beginning") from None
 
 

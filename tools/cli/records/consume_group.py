@@ -20,6 +20,7 @@ from ringlog.client import Admin, Consumer, Record
 from ringlog.client.consumer.config import GROUP_DEFAULT
 from ringlog.client.decisions import MAX_DELAY_MS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.group_info import GroupProgress
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX, DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
@@ -80,6 +81,7 @@ def read_as_member(
     max_records: int | None,
     from_beginning: bool,
     until_end: bool,
+    on_lost: Callable[[Lost], None],
 ) -> None:
     """Join the group, then write and acknowledge records until `max_records` or the end."""
     _create_dead_letter_topics(topics, bootstrap_servers)
@@ -104,6 +106,7 @@ def read_as_member(
             bootstrap_servers=bootstrap_servers,
             client_id="ringlog-consume",
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
+            on_lost=on_lost,
             dead_letter_topic=None if reads_dead_letters else GROUP_DEFAULT,
         ) as consumer:
             written, next_check_s = 0, time.monotonic() + POLL_S

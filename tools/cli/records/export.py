@@ -13,7 +13,7 @@ import click
 from ringlog.client import Consumer
 from ringlog.client.consumer.replays.replay import Replay
 from ringlog.client.errors import InvalidArgument, some_of
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime.log_throttle import LogThrottle
 from ringlog.client.runtime.units import DURATION
@@ -57,7 +57,7 @@ class _Options(NamedTuple):
     form: str | None
     since: int | None
     until: int | None
-    require_complete: bool
+    require_complete: bool | None
     fields: tuple[str, ...]
     metadata: bool | None
     raw: bool
@@ -94,9 +94,9 @@ class _Options(NamedTuple):
 )
 @click.option("--until", type=time_ms, metavar="TIME", help="Only records before this time.")
 @click.option(
-    "--require-complete",
-    is_flag=True,
-    help="Fail, instead of warning, if records of the range may have been deleted.",
+    "--require-complete/--allow-incomplete",
+    default=None,
+    help="Whether to fail if records of the range have been deleted. Default: fail with --since.",
 )
 @click.option(
     "--fields",
@@ -222,9 +222,9 @@ def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser
         options.since,
         options.until,
         timeout_ms=TIMEOUT_MS,
-        exact=True,
         include_redriven=options.include_redriven,
         require_complete=options.require_complete,
+        option="--allow-incomplete",
     )
     with opened(options.place, overwrite=options.overwrite) as out:
         layout = _layout(options)

@@ -7,6 +7,7 @@ import click
 
 from ringlog.client import Consumer
 from ringlog.client.errors import InvalidArgument, UnknownTopic
+from ringlog.client.fetch.gaps import accept_gaps
 from ringlog.client.jobs.positions import Position, file_state, read_positions
 from ringlog.client.jobs.writer import JobWriter
 from ringlog.client.protocol.owned_topics import JOBS_SUFFIX
@@ -99,7 +100,7 @@ def _jobs(topic: str, servers: str | None) -> dict[str, dict[str, Position]]:
             admin.describe_topic(topic + JOBS_SUFFIX)
         except UnknownTopic:
             return {}
-    with Consumer(bootstrap_servers=servers) as consumer:
+    with Consumer(bootstrap_servers=servers, on_lost=accept_gaps) as consumer:
         return read_positions(consumer, topic)
 
 

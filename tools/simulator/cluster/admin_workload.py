@@ -7,6 +7,7 @@ and that no invariant is violated.
 import random
 from collections.abc import Callable, Sequence
 
+from ringlog.client.group.config import group_settings
 from ringlog.client.network.requests import AtController, AtLeader, Request, Response, Route
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
@@ -15,8 +16,13 @@ from ringlog.client.protocol.cluster import (
     PlanDescription,
 )
 from ringlog.client.protocol.compaction import CompactRequest
-from ringlog.client.protocol.group_admin import ResetGroupRequest, ResetPartition
-from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
+from ringlog.client.protocol.group_admin import (
+    AlterGroupRequest,
+    DeleteGroupRequest,
+    ResetGroupRequest,
+    ResetPartition,
+)
+from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupRequest, coordinator_partition
 from ringlog.client.protocol.messages import (
     AlterTopicRequest,
     CreateTopicRequest,
@@ -105,6 +111,20 @@ class Administrator:
 
         body = MakePlanRequest(kind, broker, by, weight, TIMEOUT_MS)
         self._send(AtController(), body, then=made)
+
+    def prepare_groups(self) -> None:
+        """Create the topic `__groups`."""
+        self._send(AtController(), PrepareGroupRequest("any", [], "", TIMEOUT_MS))
+
+    def create_group(self, group_id: str) -> None:
+        """Create a group without members."""
+        route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
+        self._send(route, AlterGroupRequest(group_id, group_settings({}), create=True))
+
+    def delete_group(self, group_id: str) -> None:
+        """Delete a group without members."""
+        route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
+        self._send(route, DeleteGroupRequest(group_id))
 
     def reset_group(self, group_id: str, topic: str, uuid: bytes, offsets: dict[int, int]) -> None:
         """Reset a group's offsets on a topic, even if the group has active members."""

@@ -12,6 +12,7 @@ import msgspec
 from ringlog.tools.simulator.cluster.options import Options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.overload import OverloadWorld
+from ringlog.tools.simulator.retention import RetentionWorld
 from ringlog.tools.simulator.tiering.world import TieredWorld
 from ringlog.tools.simulator.transactions.world import TransactionWorld
 from ringlog.tools.simulator.violation import Violation
@@ -31,6 +32,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     transactions: bool = False
     tiered: bool = False
     overload: bool = False
+    retention: bool = False
     failure: str = ""
     """The failure message, starting with the invariant's identifier. Empty if the run passed."""
     details: str = ""
@@ -46,7 +48,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         """The command line that reproduces this run."""
         left_out = "".join(f" --without {kind}" for kind in self.without)
         flags = left_out + " --transactions" * self.transactions + " --tiered" * self.tiered
-        flags += " --overload" * self.overload
+        flags += " --overload" * self.overload + " --retention" * self.retention
         return f"ringlog simulate --seed {self.seed} --steps {self.steps}{flags}"
 
 
@@ -60,12 +62,15 @@ def run_seed(
     transactions: bool = False,
     tiered: bool = False,
     overload: bool = False,
+    retention: bool = False,
 ) -> Result:
     """Simulate one seed for `steps` events, with the fault kinds in `without` disabled."""
     left_out = tuple(sorted(set(without)))
     kind: Callable[..., ClusterWorld] = TransactionWorld if transactions else ClusterWorld
     if overload:
         kind = OverloadWorld
+    elif retention:
+        kind = RetentionWorld
     world = (TieredWorld if tiered else kind)(seed, without=left_out, trace=trace)
     world.events.on_progress = lambda: progress(world)
     failure = details = ""
@@ -96,6 +101,7 @@ def run_seed(
         transactions=transactions,
         tiered=tiered,
         overload=overload,
+        retention=retention,
         failure=failure,
         details=details,
     )
@@ -108,7 +114,12 @@ def shrink(result: Result, log: Callable[[str], None]) -> Result:
     def attempt(steps: int, without: tuple[str, ...]) -> bool:
         nonlocal best
         again = run_seed(
-            best.seed, steps, without, transactions=result.transactions, tiered=result.tiered
+            best.seed,
+            steps,
+            without,
+            transactions=result.transactions,
+            tiered=result.tiered,
+            retention=result.retention,
         )
         fails = again.invariant == result.invariant
         log(f"{'fails' if fails else 'passes'}: {again.command}")

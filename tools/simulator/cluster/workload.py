@@ -11,7 +11,8 @@ from typing import Literal
 
 from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import DeliveryUnknown, RinglogError
-from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher
+from ringlog.client.fetch.fetcher import Fetcher
+from ringlog.client.fetch.gaps import BeyondEnd
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.requests import FetchLimits
 from ringlog.client.health import Health

@@ -163,7 +163,7 @@ def test_changing_back_to_delete_stops_running_and_queued_compactions():
     waiting = bench.send(m.ApiKey.COMPACT, CompactRequest("queued", b"", 0, -1, 1000))
     bench.advance(50)
     for name in ("t", "queued"):
-        bench.alter(name, cleanup_policy="delete")
+        bench.alter(name, cleanup_policy="delete", retention_ms="-1")
     before = offsets(bench)
     bench.advance(20_000)
     with pytest.raises(InvalidConfig, match="not compacted"):

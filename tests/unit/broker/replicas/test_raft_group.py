@@ -2,6 +2,7 @@
 
 import pytest
 
+from ringlog.broker.config.topic import parse_settings
 from ringlog.broker.peers.replica_states import ReplicaStatus
 from ringlog.broker.replicas import term_saver
 from ringlog.broker.replicas.raft_group import HANDOVER_WAIT_MS
@@ -214,6 +215,10 @@ def test_replicated_bytes_are_counted_until_stored(cluster: Replicated) -> None:
 
 
 def test_followers_leave_retention_to_the_leader(cluster: Replicated) -> None:
+    for number in (1, 2, 3):
+        cluster.partition_on(number).alter(
+            parse_settings({"retention.ms": "1000"}, replication_factor=3)
+        )
     cluster.produce(b"a")
     years = [NOW_MS + number * 365 * 86_400_000 for number in (10, 20)]
     for now_ms in years:  # the first call rolls the segment, the second deletes it

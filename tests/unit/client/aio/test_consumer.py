@@ -20,7 +20,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.network.operations import Operation
 from ringlog.client.protocol.messages import ApiKey
 from tests.fixtures.looped import looped

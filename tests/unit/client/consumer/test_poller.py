@@ -1,7 +1,6 @@
 """Taking records, waiting for them and reporting events."""
 
 import asyncio
-import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -12,8 +11,13 @@ import pytest
 
 from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.record_decoder import Sink
-from ringlog.client.errors import ClientClosed, DeserializationFailed, PartitionDamaged
-from ringlog.client.fetch.fetcher import BeyondEnd, Lost
+from ringlog.client.errors import (
+    ClientClosed,
+    DeserializationFailed,
+    OffsetOutOfRange,
+    PartitionDamaged,
+)
+from ringlog.client.fetch.gaps import BeyondEnd, Lost
 from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.network.io_thread import monotonic_ms
@@ -275,18 +279,16 @@ def test_an_event_alone_does_not_end_the_wait() -> None:
     assert len(reported) == 1
 
 
-def test_without_a_callback_a_lost_range_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_without_a_callback_each_gap_raises_once() -> None:
     world = PollerWorld()
     world.fetcher.lost += [
         Lost(world.topic_partition(), 3, 7),
         BeyondEnd(world.topic_partition(), 90, 10),
     ]
-    with caplog.at_level(logging.WARNING):
-        world.poll()
-    assert [one.getMessage() for one in caplog.records] == [
-        "t-0: offsets 3 to 7 (exclusive) were deleted or lost before they were read",
-        "t-0: offset 90 is beyond the end of the log; continuing at 10",
-    ]
+    for text in ("t-0: offsets 3 to 7", "t-0: offset 90 is beyond the end of the log"):
+        with pytest.raises(OffsetOutOfRange, match=text):
+            world.poll()
+    assert not world.fetcher.lost
 
 
 # -- Several threads -------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey, ListOffsetsResponse, ListOffsetsResult
 from tests.fixtures.interrupts import seconds_to_interrupt

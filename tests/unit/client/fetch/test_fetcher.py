@@ -5,7 +5,8 @@ import random
 import pytest
 
 from ringlog.client.errors import Busy, PartitionDamaged
-from ringlog.client.fetch.fetcher import SHORT_WAIT_MS, Lost
+from ringlog.client.fetch.fetcher import SHORT_WAIT_MS
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.fetch.partition_state import FetchStatus
 from ringlog.client.fetch.requests import FetchLimits
 from ringlog.client.network.requests import Response

@@ -17,7 +17,7 @@ from ringlog.client.errors import (
     UnknownPartition,
     UnknownTopic,
 )
-from ringlog.client.fetch.fetcher import BeyondEnd, Lost
+from ringlog.client.fetch.gaps import BeyondEnd, Lost
 from ringlog.client.fetch.health import health_of
 from ringlog.client.fetch.partition_state import FetchStatus
 from ringlog.client.network.routing.metadata import MetadataCache
@@ -55,13 +55,12 @@ def lose(world: FetchWorld, before: int) -> None:
     world.exchange()
 
 
-@pytest.mark.parametrize(("reset", "rest"), [("earliest", [6, 7, 8, 9]), ("latest", [])])
-def test_deleted_offset_is_reported_and_reading_continues(reset: str, rest: list[int]) -> None:
+@pytest.mark.parametrize("reset", ["earliest", "latest"])
+def test_deleted_offset_is_reported_and_reading_continues(reset: str) -> None:
     world = ready(reset=reset)
     lose(world, 6)
-    end = rest[0] if rest else 10
-    assert world.fetcher.lost == [Lost(TopicPartition("t", 0), 2, end)]
-    assert world.offsets() == rest
+    assert world.fetcher.lost == [Lost(TopicPartition("t", 0), 2, 6)]
+    assert world.offsets() == [6, 7, 8, 9]
     assert world.partition_state().position == 10
 
 

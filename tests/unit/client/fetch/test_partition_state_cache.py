@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client.errors import CorruptRecord
 from ringlog.client.fetch import partition_state
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.fetch.requests import FetchLimits
 from tests.unit.client.fetch_world import FetchWorld, ready
 

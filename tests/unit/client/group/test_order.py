@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 from msgspec import structs
 
-from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.fetch.gaps import Lost
 from ringlog.client.group.poison_isolation import BREAK_MS
 from ringlog.client.record import Record
 from tests.unit.client.group.consumer_world import FAR_S, World

@@ -16,7 +16,8 @@ from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import RinglogError
-from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher
+from ringlog.client.fetch.fetcher import Fetcher
+from ringlog.client.fetch.gaps import BeyondEnd
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.poll_timeout import PollBatch

@@ -16,20 +16,24 @@ from ringlog.client.errors import (
     OffsetOutOfRange,
     RinglogError,
 )
-from ringlog.client.fetch.requests import COMMITTED_END
+from ringlog.client.fetch.requests import COMMITTED_END, LOG_END
 from ringlog.client.health import Health
 from ringlog.client.network.operations import Operation, T
 from ringlog.client.network.requests import Response
+from ringlog.client.protocol.messages import DELETED_TIME
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
+BASE_MS = 1_700_000_000_000
+
 
 class ListReader:
-    """Two partitions, with offsets 2 to 9 and 0 to 4. Each timestamp is 1,000 x the offset."""
+    """Two partitions, with offsets 2 to 9 and 0 to 4. The records are a second apart."""
 
     starts = (2, 0)
     tops = (10, 5)
     _skipped_count = 0
+    _on_lost = None
     _config = ConsumerConfig(value_deserializer=bytes)
     beyond = 2
     """The number of records appended after the replay started."""
@@ -69,7 +73,8 @@ class ListReader:
         self, partitions: Iterable[TopicPartition], target: int
     ) -> Operation[dict[TopicPartition, int]]:
         yield from ()
-        found = self.tops if target == COMMITTED_END else self.starts
+        special = {COMMITTED_END: self.tops, LOG_END: self.tops, DELETED_TIME: (-1, -1)}
+        found = special.get(target, self.starts)
         return {one: found[one.partition] for one in partitions}
 
     def find_times(
@@ -78,7 +83,7 @@ class ListReader:
         yield from ()
         found: dict[TopicPartition, int | None] = {}
         for one, time_ms in times.items():
-            offset = max(self.starts[one.partition], -(-time_ms // 1_000))
+            offset = max(self.starts[one.partition], -((BASE_MS - time_ms) // 1_000))
             found[one] = offset if offset < self.tops[one.partition] else None
         return found
 
@@ -116,7 +121,7 @@ class ListReader:
                 continue
             self.positions[number] = last
             return [
-                Record("t", number, offset, 1_000 * offset, None, b"", ())
+                Record("t", number, offset, BASE_MS + 1_000 * offset, None, b"", ())
                 for offset in range(first, last)
             ]
         return []
@@ -125,8 +130,8 @@ class ListReader:
 def replay(
     start: Bound = None, end: Bound = None, *, reader: ListReader | None = None
 ) -> Generator[Record, None, None]:
-    """Run a replay the way `Consumer.replay` does."""
-    return drive(Replay("t", start, end, timeout_ms=3_000), reader or ListReader())
+    """Run a replay by position, the way `Consumer.replay` does."""
+    return drive(Replay("t", start, end, timeout_ms=3_000, exact=False), reader or ListReader())
 
 
 def drive(replay: Replay, reader: ListReader) -> Generator[Record, None, None]:
@@ -161,13 +166,12 @@ ALL = [*((0, offset) for offset in range(2, 10)), *((1, offset) for offset in ra
         ({0: 4, 1: 3}, {0: 6, 1: 4}, [(0, 4), (0, 5), (1, 3)]),
         ({0: 8}, {1: 1}, [(0, 8), (0, 9), (1, 0)]),
         (None, {0: 3, 1: 0}, [(0, 2)]),
-        (3_500, 4_500, [(0, 4), (1, 4)]),
-        (0, 1_000, [(1, 0)]),
-        (7_000, None, [(0, 7), (0, 8), (0, 9)]),
-        (None, 99_000, ALL),
-        (99_000, None, []),
+        (BASE_MS + 3_500, BASE_MS + 4_500, [(0, 4), (1, 4)]),
+        (0, BASE_MS + 1_000, [(1, 0)]),
+        (BASE_MS + 7_000, None, [(0, 7), (0, 8), (0, 9)]),
+        (None, BASE_MS + 99_000, ALL),
+        (BASE_MS + 99_000, None, []),
         ({0: 5, 1: 5}, {0: 5, 1: 2}, []),
-        ({0: 100, 1: 100}, {0: 200, 1: 200}, []),
         ({0: 9, 1: 5}, {0: 200}, [(0, 9)]),
         ({}, {}, ALL),
     ],
@@ -178,9 +182,10 @@ def test_replay_returns_exactly_the_records_between_its_bounds(
     assert places(start, end) == expected
 
 
-def test_start_beyond_the_log_end_gives_an_empty_replay() -> None:
+def test_start_beyond_the_log_end_raises() -> None:
     reader = ListReader()
-    assert not list(replay({0: 998, 1: 998}, {0: 999, 1: 999}, reader=reader))
+    with pytest.raises(OffsetOutOfRange, match="offset 998 is beyond the end of t-0"):
+        list(replay({0: 998, 1: 998}, {0: 999, 1: 999}, reader=reader))
     assert reader.polls == 0
 
 

@@ -1,0 +1,63 @@
+"""Decides whether a time range is whole, from the newest timestamp that each partition has deleted.
+
+Check a range after its start has been resolved to offsets. A deletion before the check shows in the
+check. A later deletion of a record in the range passes those offsets, so the read fails.
+"""
+
+from collections.abc import Callable, Collection, Generator
+from datetime import UTC, datetime
+from typing import Any
+
+from ringlog.client.errors import InvalidRequest, OffsetOutOfRange, some_of
+from ringlog.client.protocol.messages import DELETED_TIME, EARLIEST
+from ringlog.storage.types import TopicPartition
+
+FindEach = Callable[
+    [Collection[TopicPartition], int], Generator[Any, Any, dict[TopicPartition, int]]
+]
+"""Looks up each partition's offset for a time, or -1, as `Lookups.find_each` does."""
+
+_LAST_DATE_MS = 253_402_300_799_999
+
+
+def check_complete(
+    find_each: FindEach, partitions: Collection[TopicPartition], since_ms: int, *, option: str
+) -> Generator[Any, Any, None]:
+    """Raise OffsetOutOfRange if a record from `since_ms` on has been deleted.
+
+    `option` is how the user accepts an incomplete range.
+    """
+    try:
+        deleted = yield from find_each(partitions, DELETED_TIME)
+    except InvalidRequest:
+        cut = yield from _starting_at_oldest(find_each, partitions, since_ms)
+        verb, times = "may be", ""
+    else:
+        cut = [one for one in partitions if deleted[one] >= since_ms]
+        verb, times = "is", f" with times up to {_time(max(deleted.values(), default=0))}"
+    if cut:
+        raise OffsetOutOfRange(
+            f"the range {verb} incomplete: retention or delete_records has deleted records of "
+            f"{some_of([str(one) for one in sorted(cut)])}{times}",
+            hint=f"start later, restore the topic from a backup, or take what is left: {option}",
+        )
+
+
+def _starting_at_oldest(
+    find_each: FindEach, partitions: Collection[TopicPartition], since_ms: int
+) -> Generator[Any, Any, list[TopicPartition]]:
+    """Return the shortened partitions in which no record precedes the range.
+
+    This is for brokers of 0.11.0, which keep no times of deleted records.
+    """
+    log_starts = yield from find_each(partitions, EARLIEST)
+    if not (shortened := [one for one in partitions if log_starts[one] > 0]):
+        return []
+    firsts = yield from find_each(shortened, 0)
+    starts = yield from find_each(shortened, since_ms)
+    return [one for one in shortened if starts[one] == firsts[one]]
+
+
+def _time(time_ms: int) -> str:
+    at = datetime.fromtimestamp(min(max(0, time_ms), _LAST_DATE_MS) / 1000, UTC)
+    return at.isoformat(timespec="milliseconds").replace("+00:00", "Z")
