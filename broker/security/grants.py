@@ -2,6 +2,7 @@
 
 from ringlog.broker.security.rule_set import NameTest, RuleSet
 from ringlog.client.protocol.owned_topics import CHUNKS, SCHEMAS_TOPIC, Acls, apparent_owner
+from ringlog.client.protocol.transactions import group_of_id
 from ringlog.registry.access import Operation, Resource
 
 
@@ -46,19 +47,23 @@ def may_use_transactional_id(
     ACLs stored at feature level 3 have no rules for these ids, and grant an id by the right to read
     the group of the same name. That right therefore counts, with two exceptions: for a
     user who may write nothing, and for an id that a rule has given to someone by name or prefix.
+    The ids of a group's `output` count as having the group's name.
     """
     need = (operation, Resource.TRANSACTIONAL_ID, name)
     if own.matcher("allow", *need[:2])(name) or own.matcher("deny", *need[:2])(name):
         return is_granted(own, *need)
+    group = group_of_id(name)
     if operation is Operation.DESCRIBE:
-        return is_granted(own, Operation.DESCRIBE, Resource.GROUP, name)
+        return is_granted(own, Operation.DESCRIBE, Resource.GROUP, group)
     if is_given(name):
         return False
     # A pattern stands for the names that it matches: a denial covers it only if it covers them all.
     patterns = (rule.pattern for rule in own.rules if rule.resource is Resource.TOPIC)
     may_write = any(is_granted(own, Operation.WRITE, Resource.TOPIC, one) for one in patterns)
     is_administrator = is_granted(own, Operation.ALTER, Resource.CLUSTER, "")
-    return (may_write or is_administrator) and is_granted(own, Operation.READ, Resource.GROUP, name)
+    return (may_write or is_administrator) and is_granted(
+        own, Operation.READ, Resource.GROUP, group
+    )
 
 
 def _wildcard_covers_schemas(rules: RuleSet, operation: Operation, name: str) -> bool:

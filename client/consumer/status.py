@@ -29,6 +29,8 @@ def current_health(parts: ConsumerParts) -> Health:
         health = health_in_group(parts.group.core, health, now_ms, away)
         if health.state == "ok":
             health = parts.group.core.held_acks.health(now_ms) or health
+        if health.state == "ok" and (outputs := parts.group.core.outputs) is not None:
+            health = outputs.health(now_ms) or health
         timeout_ms = parts.group.core.max_processing_ms
         group_id = parts.group.core.member.group_id
         health = health._replace(hint=for_group(health.hint, group_id))

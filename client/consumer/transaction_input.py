@@ -8,13 +8,13 @@ and not answered. In a handler of `run`, they are that handler's record.
 import itertools
 import weakref
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
 from operator import itemgetter
 
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group, all_groups
 from ringlog.client.consumer.handlers.scheduler import handling
-from ringlog.client.errors import InvalidArgument, TransactionAborted
+from ringlog.client.errors import InvalidArgument, TransactionAborted, UnusableSetUp
 from ringlog.client.group.acks.in_flight_blocks import OPEN, OPEN_RUNS, Block
 from ringlog.client.group.redelivery.aborted_transactions import Abort, Place, Suspects
 from ringlog.client.network.engine import Driver, monotonic_ms
@@ -78,6 +78,11 @@ class TransactionInput:
                 hint="call tx.ack(consumer, record)",
             )
         group = consumer._in_group("ack")  # noqa: SLF001 the same package
+        if group.core.in_flight.refuses_acks:
+            raise UnusableSetUp(
+                "a run with an output acks its records in transactions of its own",
+                hint="return or yield all outputs from the handler",
+            )
         if group.acks_after:
             raise InvalidArgument(
                 "with ack_policy='after', a consumer acks records whether or not they commit",
@@ -100,21 +105,7 @@ class TransactionInput:
     def hold_requests(self, producer: tuple[int, int]) -> Iterator[HoldAcksRequest]:
         """Yield the requests that hold the acks. Raises TransactionAborted."""
         for group, blocks in self.acked.items():
-            core, ranges = group.core, dict[TopicPartition, list[tuple[int, int, int]]]()
-            with group.changed:
-                for block, offsets in blocks.items():
-                    ranges.setdefault(block.partition, []).extend(_ranges(group, block, offsets))
-                member = core.member.group_id, *core.owner
-                assigned = [core.partitions[one] for one in ranges]
-                heads = [(one.key, one.deliveries.epochs.ends) for one in assigned]
-            for first in range(0, max(map(len, ranges.values())), RANGES_PER_ROW):
-                rows = [
-                    HeldRecords(*key, part, read)
-                    for (key, read), own in zip(heads, ranges.values(), strict=True)
-                    if (part := own[first : first + RANGES_PER_ROW])
-                ]
-                for chunk in chunk_slices(rows):
-                    yield HoldAcksRequest(*member, *producer, rows[chunk])
+            yield from hold_requests(group, blocks, producer)
 
     def on_committed(self) -> None:
         """Tell the consumers that the acked records are finished."""
@@ -188,7 +179,28 @@ class TransactionInput:
         return next(itertools.chain(done[after:], rest, done[-1:]), None)
 
 
-def _ranges(group: Group, block: Block, offsets: _Offsets) -> Iterator[tuple[int, int, int]]:
+def hold_requests(
+    group: Group, blocks: Mapping[Block, Collection[int]], producer: tuple[int, int]
+) -> Iterator[HoldAcksRequest]:
+    """Yield the requests that hold one consumer's acks. Raises TransactionAborted."""
+    core, ranges = group.core, dict[TopicPartition, list[tuple[int, int, int]]]()
+    with group.changed:
+        for block, offsets in blocks.items():
+            ranges.setdefault(block.partition, []).extend(_ranges(group, block, offsets))
+        member = core.member.group_id, *core.owner
+        assigned = [core.partitions[one] for one in ranges]
+        heads = [(one.key, one.deliveries.epochs.ends) for one in assigned]
+    for first in range(0, max(map(len, ranges.values())), RANGES_PER_ROW):
+        rows = [
+            HeldRecords(*key, part, read)
+            for (key, read), own in zip(heads, ranges.values(), strict=True)
+            if (part := own[first : first + RANGES_PER_ROW])
+        ]
+        for chunk in chunk_slices(rows):
+            yield HoldAcksRequest(*member, *producer, rows[chunk])
+
+
+def _ranges(group: Group, block: Block, offsets: Collection[int]) -> Iterator[tuple[int, int, int]]:
     """Yield a block's acked offsets as (start, end, attempt), if they are still in flight."""
     in_flight, marks = group.core.in_flight, bytearray(b"\xff") * block.size
     for offset in offsets:

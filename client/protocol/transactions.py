@@ -8,6 +8,9 @@
   transaction. Its sequence numbers begin at 0 in each epoch.
 """
 
+import re
+import zlib
+
 import msgspec
 
 from ringlog.client.protocol.struct import Int64, Message
@@ -31,6 +34,22 @@ BLOCKED_HINT = (
     "ringlog transaction abort"
 )
 """What to do about a transaction that holds up readers."""
+
+_OUTPUT_ID = re.compile(r"(.+)\.__output-[0-9]{1,5}")
+_MAX_GROUP_IN_ID = 234
+
+
+def output_id(group_id: str, position: int) -> str:
+    """Return the transactional id for the `output` of a group's member."""
+    if len(group_id) > _MAX_GROUP_IN_ID:
+        group_id = f"{group_id[: _MAX_GROUP_IN_ID - 9]}-{zlib.crc32(group_id.encode()):08x}"
+    return f"{group_id}.__output-{position}"
+
+
+def group_of_id(transactional_id: str) -> str:
+    """Return the group whose readers may use a transactional id."""
+    found = _OUTPUT_ID.fullmatch(transactional_id)
+    return transactional_id if found is None else found[1]
 
 
 class InitTransactionsRequest(Message):

@@ -79,6 +79,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         gaps.Lost,
         health.Health,
         metrics.ConsumerMetrics,
+        client.Output,
         decisions.BadRecords,
         decisions.RetryLater,
         decisions.RejectRecord,

@@ -23,6 +23,8 @@ class CallEnds:
         self._changed = changed
         self._core = turn.core
         self._held = turn.core.held_acks
+        self._holds_none = turn.core.has_batch_handler or turn.core.outputs is not None
+        """Whether each call waits for its sends, so that its worker can answer it."""
         self._call = handler_sends.begin_call()
         self._failures = self._held.failures
         """The count of `HeldAcks` when the job was taken, or its last call ended."""
@@ -72,7 +74,7 @@ class CallEnds:
     def _must_confirm(self, record: Record) -> bool:
         """Return True if the failure policy needs the outcome of this call before the next."""
         core = self._core
-        return record.attempt > 1 or core.has_batch_handler or core.failures.is_paused
+        return record.attempt > 1 or self._holds_none or core.failures.is_paused
 
     def ack(self, record: Record) -> bool:
         """Ack a successful call's record once its sends are stored. False means too late."""
@@ -80,7 +82,7 @@ class CallEnds:
         sent = self._end_call()
         core = self._core
         has_new_failure = failures != self._failures
-        if core.has_batch_handler or not (sent or self._held.calls or has_new_failure):
+        if self._holds_none or not (sent or self._held.calls or has_new_failure):
             return self.consumer.ack(record)
         for one in sent:
             if one.batch.seen:

@@ -76,6 +76,8 @@ class BlockingConsumer:
 
     run = Consumer.run
     run_batches = Consumer.run_batches
+    _run_workers = Consumer._run_workers
+    _staging = Consumer._staging
     _closes_soon = False
 
     def __init__(self, consumer):

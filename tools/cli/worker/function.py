@@ -15,10 +15,12 @@ from ringlog.client.consumer.handlers.batch_scheduler import check_batch_handler
 from ringlog.client.decisions import Undecodable
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.batches import is_unchanged
+from ringlog.client.output import check_output_handler, exhausted
 from ringlog.client.runtime.current_records import current_records
 from ringlog.envelope import Envelope
 
 _EXAMPLE = "for example billing:charge, for the function charge in billing.py"
+_LISTS = (list, Sequence, Iterable)
 
 
 class Function(NamedTuple):
@@ -52,7 +54,8 @@ class Function(NamedTuple):
             try:
                 envelope = Envelope.from_record(record)
             except DeserializationFailed as error:
-                return reject(record, Undecodable(error.cause))
+                reject(record, Undecodable(error.cause))
+                return None
             return self.call(envelope)
 
         return handle
@@ -70,10 +73,9 @@ class Function(NamedTuple):
         def reporting_changes() -> Iterator[None]:
             try:
                 yield
-            except BadRecords:
+            finally:
                 if not is_unchanged(given, values):
                     records.clear()  # `run_batches` trusts no index into a changed list
-                raise
 
         async def finish(call: Awaitable[object]) -> object:
             with reporting_changes():
@@ -83,11 +85,24 @@ class Function(NamedTuple):
             result = self.call(given)
         return finish(result) if self.is_async and inspect.isawaitable(result) else result
 
+    def check_takes_one(self, *, is_json: bool) -> None:
+        """Raise InvalidArgument if the function seems to be written for `--batch`."""
+        if (get_origin(self.annotation) or self.annotation) not in _LISTS:
+            return
+        item = next(iter(get_args(self.annotation)), Any)
+        is_of_records = item in (Record, Envelope) or get_origin(item) is Record
+        if is_of_records or not is_json:
+            other = "" if is_of_records else ", or --value-format json if each value is an array"
+            raise InvalidArgument(
+                "the function takes a list, but without --batch it is called for each record",
+                hint=f"add --batch 500{other}",
+            )
+
     def for_batches(self) -> "Function":
         """Return the function with the annotation of its list's items, or raise InvalidArgument."""
         check_batch_handler(self.call)
         container = get_origin(self.annotation) or self.annotation
-        if container not in (Any, list, Sequence, Iterable):
+        if container not in (Any, *_LISTS):
             raise InvalidArgument(
                 f"with --batch, the function must take a list, not {self.annotation!r}",
                 hint="define it like this: def store(orders: list[Order])",
@@ -108,7 +123,7 @@ def _envelopes(records: list[Record]) -> list[Envelope]:
     return envelopes
 
 
-def load(target: str) -> Function:
+def load(target: str, *, has_output: bool = False) -> Function:
     """Import `module:function`, looking in the current directory first.
 
     Raises:
@@ -118,8 +133,12 @@ def load(target: str) -> Function:
     if not callable(call) or inspect.isclass(call):
         raise InvalidArgument(f"{target} is not a function", hint=_EXAMPLE)
     inner = inspect.unwrap(call)
-    if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
-        raise InvalidArgument(f"{target} is a generator", hint="remove `yield` from it")
+    if has_output:
+        check_output_handler(call)
+    elif inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+        raise InvalidArgument(
+            f"{target} is a generator", hint="add --output TOPIC, or remove `yield` from it"
+        )
     try:
         signature = inspect.signature(call)
         signature.bind(None)
@@ -132,7 +151,15 @@ def load(target: str) -> Function:
     body = body if inspect.isroutine(body) else type(body).__call__
     annotation = next(iter(signature.parameters.values())).annotation
     is_async = inspect.iscoroutinefunction(call) or inspect.iscoroutinefunction(body)
+    is_async |= inspect.isasyncgenfunction(body)
+    if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
+        call = _exhausting(call) if has_output else call
     return Function(call, _resolve(target, annotation, body), is_async)
+
+
+def _exhausting(generator: Callable[[Any], object]) -> Callable[[Any], object]:
+    """Let a generator's body run during the call, where the lifespan and time limit apply."""
+    return lambda given: exhausted(generator(given))
 
 
 def set_up_django() -> None:

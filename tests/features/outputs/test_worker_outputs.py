@@ -1,0 +1,84 @@
+"""`ringlog worker --output`, and the rights that an output needs."""
+
+import pytest
+
+from ringlog.client import BatchProducer, Consumer, NotAuthorized
+from tests.features.worker.test_worker import Shop
+from tests.features.worker.test_worker_jobs import log_of
+from tests.fixtures.clients import make_topic
+from tests.fixtures.secured import SecuredBroker
+
+FUNCTIONS = """
+def double(order: Order):
+    yield order
+    if order.total < 0:
+        raise ValueError("negative")
+    yield order
+
+async def double_async(order: Order):
+    for one in double(order):
+        yield one
+
+def double_each(orders: list[Order]):
+    return [double(order) for order in orders]
+"""
+
+
+@pytest.fixture
+def shop(tmp_path, address):
+    made = Shop(tmp_path, address)
+    with (tmp_path / "shop.py").open("a") as module:
+        module.write(FUNCTIONS)
+    return made
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["double --processes=2 --mode=shared", "double_async --concurrency=4", "double_each --batch=4"],
+)
+def test_worker_stores_the_outputs_of_good_records_once(shop, command):
+    shop.send(*({"total": total} for total in (0, 1, -1, 2, "invalid", 3, 4)))
+    make_topic(shop.address, output := f"{shop.name}-out")
+    options = ("--output", output, "--max-attempts=2", "--retry-backoff=0.01", "--until-end")
+    with shop.worker(*command.split(), *options) as process:
+        log_of(process)
+    with Consumer(bootstrap_servers=shop.address, value_deserializer="json") as reader:
+        totals = [record.value["total"] for record in reader.replay(output)]
+    assert sorted(totals) == sorted(2 * [0, 1, 2, 3, 4])
+    assert shop.dead_letters() == 2
+
+
+@pytest.mark.parametrize(
+    ("function", "hint"), [("double", "add --output TOPIC"), ("double_each", "add --batch 500")]
+)
+def test_function_that_needs_an_option_is_refused(shop, function, hint):
+    with shop.worker(function) as process:
+        assert hint in log_of(process, code=2)
+
+
+def test_output_needs_only_the_rights_on_the_group_and_the_topics(tmp_path):
+    with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
+        admin.create_topic("in")
+        admin.create_topic("out")
+        with BatchProducer(broker.address, credentials=broker.admin_key) as producer:
+            producer.send("in", b"x")
+        key = broker.add_user("app", "read", topic="in", group="stage")
+        admin.allow("app", "describe", topic="out")
+        connection = {"bootstrap_servers": broker.address, "credentials": key}
+
+        def run():
+            with Consumer("in", group_id="stage", max_attempts=1, **connection) as consumer:
+                consumer.run(lambda record: record.value, until_end=True, output="out")
+
+        with pytest.raises(NotAuthorized):
+            run()
+        admin.allow("app", "read,write", topic="out")
+        run()
+        with Consumer(**connection) as reader:
+            assert [record.value for record in reader.replay("out")] == [b"x"]
+        with (
+            BatchProducer(transactional_id="other.__output-0", **connection) as stranger,
+            pytest.raises(NotAuthorized),
+            stranger.transaction() as tx,
+        ):
+            tx.send("out", b"y")
