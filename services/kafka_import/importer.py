@@ -4,6 +4,7 @@ The work is done in passes. Each reads the topics, then the groups, then the end
 up to those ends. So the records that a group has committed are there before its offsets.
 """
 
+import math
 import time
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -24,11 +25,11 @@ from ringlog.services.kafka_import.source import (
     READ_UNCOMMITTED,
     KafkaSource,
 )
+from ringlog.services.kafka_import.tombstones import STALL_S, check_tombstones
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import decode_records
 
 DEFAULT_REPLICAS = 3
-STALL_S = 120
 SAMPLE_ATTEMPTS = 20
 TRANSACTION_WAIT_S = 960
 """A little more than the longest transaction timeout that Kafka allows by default."""
@@ -72,11 +73,17 @@ class KafkaImport:
         self._trimmed: dict[Key, int] = {}
         self._untiered: set[str] = set()
         self._fetch_bytes = MIN_FETCH_BYTES
+        self._tombstone_ms: dict[str, int] = {}
+        """The source's `delete.retention.ms` of each compacted topic."""
+        self._last_pass_s = -math.inf
 
     def _survey(self) -> dict[Key, int]:
         """Read the source's state, and return its end offsets."""
-        self._topics = []
+        self._topics, self._tombstone_ms = [], {}
         for one in self._source.topics():
+            values = {name: setting.value for name, setting in one.settings.items()}
+            if "compact" in values.get("cleanup.policy", ""):
+                self._tombstone_ms[one.name] = int(values.get("delete.retention.ms", 0))
             factor = min(self._brokers, max(DEFAULT_REPLICAS, one.replication_factor))
             config, lost = carry_over(one.settings, factor, self._max_batch_bytes)
             config.update(one.guards)
@@ -163,6 +170,7 @@ class KafkaImport:
 
     def copy_once(self) -> None:
         """Make one pass."""
+        began_s = time.monotonic()
         ends, target = self._survey(), self._target
         known = set(target.ends)
         for text in target.open(self._topics):
@@ -172,7 +180,12 @@ class KafkaImport:
         for key in sorted(ends.keys() - known):  # an earlier run may have copied other records
             if target.ends[key] > ends[key] or self._differs(key, target.ends[key] - 2):
                 raise _diverged(key)
+        paused_ms = (time.monotonic() - self._last_pass_s) * 1000
+        for key, end in ends.items():
+            if (kept_ms := self._tombstone_ms.get(key[0])) is not None and paused_ms >= kept_ms:
+                check_tombstones(self._source, target, key, range(self._starts[key], end), kept_ms)
         self._copy_records(ends)
+        self._last_pass_s = began_s
         target.trim({key: at for key, at in self._starts.items() if at != self._trimmed.get(key)})
         self._trimmed = self._starts
         refused = target.write_groups(self._groups)

@@ -15,6 +15,7 @@ from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import PROGRAM
 from tests.features.kafka.secured import SecuredKafkaBroker
 from tests.features.kafka.wire import KafkaBroker
+from tests.fixtures import gaps
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.mirror import Pair
@@ -95,6 +96,25 @@ def test_topics_records_and_groups_arrive_and_a_second_run_adds_the_rest(
     send(target.address, 1)
     code, _, errors = run_import(source.kafka, target.address)
     assert (code, "has been written to since" in errors) == (3, True)
+
+
+@pytest.mark.parametrize("last_value", [None, b"new"])
+def test_an_import_is_refused_if_a_tombstone_has_expired_during_its_pause(
+    source, target, run_import, last_value
+):
+    gaps.create(source.address, ["ab", "c"], "c")
+    assert run_import(source.kafka, target.address)[0] == 0
+    before = records(target.address, "c")
+    with BatchProducer(source.address) as producer:
+        producer.send("c", last_value, key=b"a")
+    gaps.end_in_a_tombstone(source.address, "c")
+    for _ in range(2):
+        code, _, errors = run_import(source.kafka, target.address)
+        if last_value is None:
+            assert (code, "c-0 still has 1 of the keys" in " ".join(errors.split())) == (3, True)
+            assert records(target.address, "c") == before
+        else:
+            assert code == 0, errors
 
 
 def test_what_ringlog_cannot_do_is_listed_and_inherited_behaviour_is_kept():
