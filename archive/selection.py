@@ -212,6 +212,11 @@ class Selection:
 
     def problems(self) -> Iterator[str]:
         """Describe each checkpoint that is used but not complete."""
+        if any(one.is_of_standby for one in self.checkpoints()):
+            yield (
+                "a mirror's standby wrote this backup, so it lacks what the mirror had not copied, "
+                "and may hold part of a transaction"
+            )
         for one in self.checkpoints():
             if one.problems:
                 text = f"checkpoint {one.number} is not complete, so a part of it is older, and it "

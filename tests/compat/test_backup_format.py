@@ -46,7 +46,8 @@ def test_format_1_is_restored(tmp_path, broker):
     assert main(["restore", "--from", url, "--target", broker.address, "--insecure"]) == 0
     assert [record[1] for record in contents(broker)[0]] == gaps.KEPT
     with Admin(broker.address) as admin:
-        assert admin.describe_group("g").partitions[0].committed == gaps.END
+        (row,) = admin.describe_group("g").partitions
+        assert row.gaps == ((gaps.END, row.committed),)
         assert [one.record.value for one in admin.list_dead_letters("t", "g")] == [b"[b]"]
         assert admin.list_users()[0].scram_mechanisms
         assert [one.pattern for one in admin.list_acls("reader")] == ["t"]

@@ -159,7 +159,7 @@ def test_native_kafka_and_celery_workers_repeat_nothing(site, start):
             until(all_wait)
             assert not any(done.values())
             assert not shop.runs("waiting")
-            site.restore(new)
+            site.restore(new, gap=None)
             until(lambda: all(done.values()) and shop.runs("waiting"), lambda: done)
         until(lambda: "restore" not in problems())
     assert done == {name: [b"waiting"] for name in WORKERS}

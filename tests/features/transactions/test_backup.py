@@ -34,7 +34,7 @@ def site(tmp_path, capfd, monkeypatch):
 def restored(site, name):
     """Restore the newest checkpoint, and return the values of `t` and the group's offset."""
     with site.target(name) as target, Admin(target.address) as admin:
-        site.run("restore", "--from", site.url, "--target", target.address)
+        site.run("restore", "--from", site.url, "--target", target.address, "--offset-gap", 0)
         offsets = [row.committed for row in admin.describe_group("billing").partitions]
         return [row[4] for row in contents(target)[0]], offsets
 
@@ -218,5 +218,6 @@ def test_a_restore_says_that_a_standby_may_hold_part_of_a_transaction(site):
         make_topic(pair.first.address, "t", 1)
         pair.copy("t")
         for one in (pair.first, pair.second):
-            plan = site.restore(target, "--cluster", site.now(one)["cluster_id"], "--dry-run")
+            options = ("--cluster", site.now(one)["cluster_id"], "--dry-run")
+            plan = site.restore(target, *options, code=int(one is pair.second))
             assert ("may hold part of a transaction" in plan) == (one is pair.second)
