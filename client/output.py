@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ringlog.client.consumer.handlers.batch_scheduler import IDEMPOTENT_KEY
+from ringlog.client.consumer.handlers.batch_scheduler import IDEMPOTENT_MARK
 from ringlog.client.consumer.handlers.scheduler import handling
 from ringlog.client.decisions import BadRecords
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, UnusableSetUp
@@ -86,7 +86,7 @@ class Yielded(tuple[object, ...]):
 
 def check_output_handler(handler: object) -> None:
     """Raise InvalidArgument for a handler whose result is not its function's."""
-    if hasattr(handler, IDEMPOTENT_KEY):
+    if hasattr(handler, IDEMPOTENT_MARK):
         raise InvalidArgument(
             "an @idempotent handler cannot have an output, because a repeat would skip it",
             hint="use two stages: one with an output, and one that writes to the database",

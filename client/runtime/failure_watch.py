@@ -1,6 +1,6 @@
-"""Lets a wrapper around a handler learn that the handler has nacked or rejected its message."""
+"""Lets a wrapper around a handler learn that the handler has nacked or rejected a message."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Literal
@@ -11,11 +11,14 @@ Failure = Literal["nack", "reject"]
 class Watch:
     """One running call of a handler."""
 
-    def __init__(self, message: object, is_source: Callable[[object], bool]) -> None:
-        self.message = message
-        self.is_source = is_source
-        """Returns whether the message was made from a given record, as an envelope is."""
-        self.failure: Failure | None = None
+    def __init__(
+        self, messages: Sequence[object], is_made_from: Callable[[object, object], bool]
+    ) -> None:
+        self.messages = messages
+        self.is_made_from = is_made_from
+        """Returns whether a message was made from a record, as an envelope is."""
+        self.failures: dict[int, Failure] = {}
+        """The first failure of each message that has one, by index."""
 
 
 _running: set[Watch] = set()
@@ -23,9 +26,11 @@ _in_context: ContextVar[tuple[Watch, ...]] = ContextVar("watches", default=())
 
 
 @contextmanager
-def watching(message: object, is_source: Callable[[object], bool]) -> Iterator[Watch]:
-    """Note the first failure of `message` while the block runs."""
-    watch = Watch(message, is_source)
+def watching(
+    messages: Sequence[object], is_made_from: Callable[[object, object], bool]
+) -> Iterator[Watch]:
+    """Note the failures of `messages` while the block runs."""
+    watch = Watch(messages, is_made_from)
     outer = _in_context.get()
     try:
         _running.add(watch)
@@ -49,5 +54,7 @@ def note_failure(record: object, failure: Failure) -> None:
     """
     own = _in_context.get()
     for watch in _running.copy():
-        if watch.message is record or (watch in own and watch.is_source(record)):
-            watch.failure = watch.failure or failure
+        is_own = watch in own
+        for index, message in enumerate(watch.messages):
+            if message is record or (is_own and watch.is_made_from(message, record)):
+                watch.failures.setdefault(index, failure)

@@ -1,6 +1,6 @@
 """`DjangoStore`, which keeps the ids of `idempotent` in a Django database."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager, suppress
 from contextvars import ContextVar
@@ -51,7 +51,7 @@ class DjangoStore(DatabaseStore):
             )
 
     @contextmanager
-    def turn(self, message_id: str) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks it
+    def turn(self, message_ids: Sequence[str]) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks them
         """Run the call in a transaction."""
         connection = connections[self._using]
         token = _is_kept.set(False)

@@ -1,6 +1,6 @@
 """The stores that keep the ids of `idempotent` in a SQLAlchemy database."""
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
@@ -132,7 +132,7 @@ class _SessionStore(DatabaseStore, Generic[S]):
             return TABLE
         return qualified(TABLE, self._connection().schema_for_object(self._table), self._dialect())
 
-    def begin(self, message_id: str) -> bool:
+    def begin(self, message_ids: Sequence[str]) -> set[str]:
         """See `Store.begin`."""
         if has_autocommit(connection := self._connection(), self._table):
             raise UnusableSetUp(
@@ -140,7 +140,7 @@ class _SessionStore(DatabaseStore, Generic[S]):
                 "repeat the writes of a failed call",
                 hint=AUTOCOMMIT_HINT,
             )
-        return super().begin(message_id)
+        return super().begin(message_ids)
 
     def _finish_writes(self) -> None:
         call = self._call()
@@ -169,7 +169,7 @@ class SQLAlchemyStore(_SessionStore[Session]):
             raise InvalidArgument("the handler is async", hint="use AsyncSQLAlchemyStore")
 
     @contextmanager
-    def turn(self, message_id: str) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks it
+    def turn(self, message_ids: Sequence[str]) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks them
         """Open a session. Closing it rolls back whatever is uncommitted."""
         session: object = self._new_session()
         if not isinstance(session, Session):
@@ -186,7 +186,7 @@ class AsyncSQLAlchemyStore(_SessionStore["AsyncSession"]):
             raise InvalidArgument("the handler is not async", hint="use SQLAlchemyStore")
 
     @asynccontextmanager
-    async def _async_turn(self, message_id: str) -> AsyncIterator[None]:  # noqa: ARG002 likewise
+    async def _async_turn(self, message_ids: Sequence[str]) -> AsyncIterator[None]:  # noqa: ARG002 likewise
         session = self._new_session()
         if not hasattr(session, "sync_session"):
             raise _wrong_session(session, "an AsyncSession")
@@ -194,9 +194,9 @@ class AsyncSQLAlchemyStore(_SessionStore["AsyncSession"]):
             with self._calling(session, session.sync_session):
                 yield
 
-    async def call(self, method: Callable[[str], T], message_id: str) -> T:
+    async def call(self, method: Callable[[], T]) -> T:
         """See `Store.call`."""
-        return await self.session.run_sync(lambda _: method(message_id))
+        return await self.session.run_sync(lambda _: method())
 
 
 def _wrong_session(session: object, wanted: str) -> InvalidArgument:

@@ -16,7 +16,6 @@ from ringlog.client import AsyncConsumer, Consumer, InvalidArgument
 from ringlog.client.errors import DeserializationFailed
 from ringlog.client.group.failures.causes import Cause, cause_of
 from ringlog.idempotency import MemoryStore, idempotent
-from ringlog.tools.cli.worker.function import Function
 from tests.features.failures.test_scenarios import Declined, always, down, http
 from tests.features.failures.world import Scenario, World, virtual_loop
 from tests.fixtures.clients import make_topic
@@ -178,16 +177,7 @@ def test_a_named_connection_error_covers_those_of_libraries_but_no_timeout():
         assert cause_of(error, (TimeoutError,)) is Cause.OUTAGE
 
 
-def test_an_idempotent_batch_handler_is_refused_at_once():
-    handler = idempotent(MemoryStore(), name="store")(print)
-    refused = pytest.raises(InvalidArgument, match="cannot handle batches")
-    with Consumer(bootstrap_servers="127.0.0.1:1", group_id=GROUP) as consumer, refused:
-        consumer.run_batches(handler)
-    with pytest.raises(InvalidArgument, match="cannot handle batches"):
-        Function(handler, list, is_async=False).for_batches()
-
-
-def test_a_decorator_may_pass_a_batch_to_an_idempotent_function_one_by_one(broker, caplog):
+def test_a_decorator_may_pass_a_batch_to_an_idempotent_function_one_by_one(broker):
     stored = []
     store = idempotent(MemoryStore(), name="store")(stored.append)
 
@@ -200,7 +190,6 @@ def test_a_decorator_may_pass_a_batch_to_an_idempotent_function_one_by_one(broke
     with Consumer("t", bootstrap_servers=broker.address, group_id=GROUP) as consumer:
         consumer.run_batches(store_each, until_end=True)
     assert [one.offset for one in stored] == [0, 1, 2]
-    assert "wraps an @idempotent function" in caplog.text
 
 
 def test_the_setting_must_be_a_boolean():

@@ -120,6 +120,15 @@ class WithTransactions(TransactionTestCase):
         self.assertEqual([book(record), book(record)], [True, True])
         self.assertEqual(counts(), (1, 1))
 
+    def test_batch(self):
+        @idempotent(DjangoStore(), name="test")
+        def book(records):
+            Group.objects.bulk_create(Group(name=one.offset) for one in records)
+
+        for offsets in (0, 1), (1, 2, 0):
+            book([Record(topic="orders", offset=one) for one in offsets])
+        self.assertEqual(Group.objects.count(), 3)
+
     def test_async_handler_is_refused(self):
         async def book(record): ...
         self.assertRaises(InvalidArgument, idempotent(DjangoStore(), name="test"), book)

@@ -249,6 +249,6 @@ def test_typed_value_has_the_id_of_its_record(typed_worker, local, function):
 
 def test_parts_of_a_value_do_not_share_the_id_of_its_record(typed_worker, local):
     local.produce("orders", "[1, 2]")
-    result = typed_worker("typed:each", "--group", "mail", "--max-attempts", "1")
+    result = typed_worker("typed:each", "--group=mail", "--max-attempts=1", "--value-format=json")
     assert b"this int has no id" in result.stderr
     assert result.stdout == b""

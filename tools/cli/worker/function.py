@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from ringlog.client import BadRecords, Record
-from ringlog.client.consumer.handlers.batch_scheduler import check_batch_handler
 from ringlog.client.decisions import Undecodable
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.batches import is_unchanged
@@ -100,7 +99,6 @@ class Function(NamedTuple):
 
     def for_batches(self) -> "Function":
         """Return the function with the annotation of its list's items, or raise InvalidArgument."""
-        check_batch_handler(self.call)
         container = get_origin(self.annotation) or self.annotation
         if container not in (Any, *_LISTS):
             raise InvalidArgument(
