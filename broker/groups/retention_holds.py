@@ -4,6 +4,7 @@ A limit that a topic does not set itself (`retention.ms`, or `delete.retention.m
 only makes records *due*. After each retention pass, the leader asks every coordinator for the
 slowest group of the partitions with due records, and deletes as far as all groups have finished.
 
+- The chunks of pub/sub messages also wait for their messages, as `chunk_holds` describes.
 - An answer is used once, when it arrives. Without an answer from every coordinator, nothing goes.
 - Held records use only spare space. When a replica's broker has less than twice its reserve free,
   the oldest held segments go, until that much is free again. Tombstones go last, because a group
@@ -18,6 +19,7 @@ from functools import partial
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.groups.chunk_holds import ChunkHolds
 from ringlog.broker.health.wording import some_partitions
 from ringlog.broker.replicas.cleaner import Cleaner
 from ringlog.broker.replicas.manager import PartitionManager
@@ -74,6 +76,7 @@ class RetentionHolds:
         self._partitions = partitions
         self._cleaner = cleaner
         self._may_delete = may_delete
+        self._chunks = ChunkHolds(context, partitions.retention_clock)
         self._due: dict[Partition, Offset] = {}
         """The partitions to ask about, each with the end of its due records."""
         self._is_asking = False
@@ -92,6 +95,7 @@ class RetentionHolds:
             end = max(end, partition.next_log_start)  # to learn when the group has moved on
         if not end:
             self.holds.pop(partition, None)
+            self._chunks.needed_from_ms.pop(partition, None)
         elif self._may_have_groups():
             self._due[partition] = end
         else:
@@ -99,6 +103,7 @@ class RetentionHolds:
 
     def ask(self) -> None:
         """Ask the coordinators about the noted partitions, unless a round is still running."""
+        self._chunks.forget_former_leaders()
         if self._is_asking or self._is_stopped or not self._due:
             return
         self._is_asking = True
@@ -158,6 +163,7 @@ class RetentionHolds:
     def _delete_below(self, partition: Partition, offset: Offset) -> None:
         """Delete the due segments and tombstones that are wholly below `offset`."""
         if limit := min(offset, self._due_segments_end(partition)):
+            limit = self._chunks.unneeded_end(partition, limit)
             ends = (one.next_offset for one in partition.log.segments())
             partition.expire_below(max((one for one in ends if one <= limit), default=Offset(0)))
         if offset and self._cleaner.due_horizon(partition):
@@ -168,7 +174,8 @@ class RetentionHolds:
     def on_space_measured(self) -> None:
         """Give up held records on the brokers that are short of space."""
         self._paused_measurements = max(0, self._paused_measurements - 1)
-        if not self.holds or self._paused_measurements or self._is_stopped:
+        has_holds = self.holds or self._chunks.needed_from_ms
+        if not has_holds or self._paused_measurements or self._is_stopped:
             return
         for broker in self._cluster.routing.brokers():
             if lacking_bytes := self._lacking_bytes(broker.broker_id):
@@ -191,7 +198,8 @@ class RetentionHolds:
         return max(int(reports.is_full(broker_id)), lacking_bytes)
 
     def _release(self, broker_id: int, lacking_bytes: int) -> None:
-        held = [one for one in self.holds if broker_id in self._replicas(one)]
+        holding = dict.fromkeys([*self.holds, *self._chunks.needed_from_ms])
+        held = [one for one in holding if broker_id in self._replicas(one)]
         ends: dict[Partition, Offset] = {}
         queues = [self._held_segments(one) for one in held]
         for partition, segment in heapq.merge(*queues, key=lambda one: one[1].last_time_ms):
@@ -201,7 +209,8 @@ class RetentionHolds:
                 break
         for partition, end in ends.items():
             self._warn_of_release(partition, "records", end, broker_id)
-            self.holds[partition].is_overtaken |= self.holds[partition].offset < end
+            if hold := self.holds.get(partition):
+                hold.is_overtaken |= hold.offset < end
             partition.expire_below(end)
         for partition in () if ends else held:
             if horizon := self._cleaner.due_horizon(partition):
@@ -220,7 +229,7 @@ class RetentionHolds:
                 yield partition, segment
 
     def _warn_of_release(self, partition: Partition, what: str, end: int, broker_id: int) -> None:
-        group_id = self.holds[partition].group_id
+        group_id = self.holds[partition].group_id if partition in self.holds else ""
         _log.warning(
             "partition %s deletes its expired %s below offset %d, which %s may not have finished, "
             "because broker %d is short of disk space",

@@ -2,13 +2,16 @@
 
 import dataclasses
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
 from ringlog.broker.config.topic import SETTINGS
+from ringlog.broker.groups import chunk_holds
+from ringlog.broker.groups.retention_holds import RetentionHolds
 from ringlog.broker.health import monitor
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidConfig, OffsetOutOfRange
+from ringlog.pubsub import get_pubsub
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 
@@ -118,6 +121,36 @@ def test_a_tombstone_stays_until_the_group_has_finished_it(shop):
     assert "held-0" in until(shop.holders)
     assert shop.work("held") == [None, b"last"]
     until(lambda: stored("held") == [b"last"])
+
+
+def test_a_held_message_keeps_its_chunks(shop, monkeypatch):
+    monkeypatch.setattr(chunk_holds, "MARGIN_MS", 3_000)
+    body, topic = bytes(11 << 20), "q1/tg/flow/scans"
+    with closing(get_pubsub(ringlog_bootstrap_servers=shop.address)) as pubsub:
+        chunks = f"{pubsub.map_topic(topic)}..chunks"
+        pubsub.create_consumer(topic, "billing", bytes, initial_position="earliest").close()
+        pubsub.create_producer(topic, bytes, chunking_enabled=True).send(body)
+        # These chunks have no message, so they go once the margin has passed for all chunks.
+        shop.admin.create_topic("empty")
+        shop.admin.create_topic("empty..chunks")
+        shop.send("empty..chunks", b"a")
+        until(lambda: shop.start("empty..chunks") == 1)
+        assert shop.start(chunks) == 0
+
+        consumer = pubsub.create_consumer(topic, "billing", bytes)
+        message = consumer.receive(10_000)
+        is_whole = message.value() == body
+        assert is_whole
+        consumer.acknowledge(message)
+        until(lambda: shop.start(chunks) == 3)
+
+
+def test_held_chunks_give_way_to_a_full_disk(shop, monkeypatch):
+    shop.topic("scans")
+    shop.admin.create_topic("scans..chunks")
+    shop.send("scans..chunks", b"a")
+    monkeypatch.setattr(RetentionHolds, "_lacking_bytes", lambda *_: 1)
+    until(lambda: shop.start("scans..chunks") == 1)
 
 
 def test_a_long_history_needs_an_explicit_retention(shop):
