@@ -10,6 +10,7 @@ from ringlog.client import Consumer, InvalidArgument, RinglogError, TopicPartiti
 from ringlog.client.errors import OffsetOutOfRange, UnknownPartition
 from ringlog.client.fetch.deleted_times import check_complete
 from ringlog.client.group_info import DeadLetter
+from ringlog.client.runtime.units import unambiguous_time
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.services.console import browse
 from ringlog.services.console.payloads import payload
@@ -95,7 +96,8 @@ def first_offsets(
             return dict.fromkeys(ends, visit.required_number("offset"))
         case "time":
             partitions = [TopicPartition(visit.text("topic"), number) for number in ends]
-            found = consumer.offsets_for_times(dict.fromkeys(partitions, visit.time_ms("time")))
+            since = unambiguous_time(visit.time_ms("time"))
+            found = consumer.offsets_for_times(dict.fromkeys(partitions, since))
             _note_deleted(visit, consumer, partitions)
             return ends | {one.partition: at for one, at in found.items() if at is not None}
         case other:

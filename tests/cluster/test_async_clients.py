@@ -22,6 +22,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.protocol.messages import Message, ProduceResponse
+from ringlog.client.runtime.units import unambiguous_time
 from ringlog.storage.types import Buffer
 from tests.cluster.test_producer_broker import records_of
 from tests.fixtures.broker import InProcessBroker
@@ -184,16 +185,23 @@ async def test_consume_seek_and_replay(broker: InProcessBroker) -> None:
                 mine = [one.offset for one in records if one.partition == partition]
                 assert mine == list(range(100))
             assert set((await consumer.lag()).values()) == {0}
-            await consumer.seek_to_timestamp(95_000)
+            await consumer.seek_to_timestamp(unambiguous_time(95_000))
             assert len(await take(consumer, 15)) == 15
             await consumer.seek_to_end()
             assert await consumer.poll(0.05) == []
             await (await sender.send("t", b"late", partition=1))
             assert (await take(consumer, 1))[0].offset == 100
-            seen = [one async for one in consumer.replay("t", 10_000, 20_000)]
+            seen = [
+                one
+                async for one in consumer.replay(
+                    "t", unambiguous_time(10_000), unambiguous_time(20_000)
+                )
+            ]
             assert len(seen) == 30
             await admin.delete_records("t", 0, 50)
             consumer.seek("t", 0, 10)
+            with pytest.raises(OffsetOutOfRange, match="offsets 10 to 50"):
+                await take(consumer, 1)
             assert (await take(consumer, 1))[0].offset == 50
         strict = AsyncConsumer("t", bootstrap_servers=address, auto_offset_reset="none")
         await strict.assign([TopicPartition("t", 0)])

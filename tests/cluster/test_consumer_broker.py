@@ -18,6 +18,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.fetch.gaps import Lost
+from ringlog.client.runtime.units import unambiguous_time
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.processes import CliBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
@@ -89,7 +90,7 @@ def test_seek_pause_and_positions(broker: InProcessBroker) -> None:
         assert (consumer.position(*one), consumer.position(*two)) == (50, 0)
         consumer.seek("t", 0, 45)
         assert [r.offset for r in take(consumer, 5)] == [45, 46, 47, 48, 49]
-        consumer.seek_to_timestamp(20_000, one)
+        consumer.seek_to_timestamp(unambiguous_time(20_000), one)
         assert take(consumer, 1)[0].offset == 20
         consumer.seek_to_end(one)
         assert consumer.position(*one) == 50
@@ -98,7 +99,9 @@ def test_seek_pause_and_positions(broker: InProcessBroker) -> None:
         consumer.resume(two)
         consumer.seek_to_end(one)
         assert {r.partition for r in take(consumer, 50)} == {1}
-        assert consumer.offsets_for_times({one: 30_000, two: 10**9}) == {one: 30, two: None}
+        assert consumer.offsets_for_times(
+            {one: unambiguous_time(30_000), two: unambiguous_time(10**9)}
+        ) == {one: 30, two: None}
         assert consumer.end_offsets([one]) == {one: 50}
         assert consumer.beginning_offsets([two]) == {two: 0}
 
@@ -124,7 +127,10 @@ def test_replay_reads_a_range_without_moving_positions(broker: InProcessBroker) 
     with Consumer("t", bootstrap_servers=broker.address) as consumer:
         by_offset = [(r.partition, r.offset) for r in consumer.replay("t", {0: 35}, {0: 38, 1: 2})]
         assert sorted(by_offset) == [(0, 35), (0, 36), (0, 37), (1, 0), (1, 1)]
-        by_time = [r.offset for r in consumer.replay("t", 10_000, 12_000)]
+        by_time = [
+            r.offset
+            for r in consumer.replay("t", unambiguous_time(10_000), unambiguous_time(12_000))
+        ]
         assert sorted(by_time) == [10, 10, 11, 11]
         assert len(list(consumer.replay("t"))) == 80
         assert consumer.position("t", 0) == 40

@@ -4,7 +4,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import UTC, datetime
+from datetime import datetime
 from functools import partial
 
 import click
@@ -19,7 +19,7 @@ from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.rights_hints import needing
-from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of
+from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of, unambiguous_time
 from ringlog.storage.shell import shell_command
 from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.confirmation import confirm, must_confirm, yes_option
@@ -440,9 +440,7 @@ def _target(topic: str, place: str | None, offsets: tuple[str, ...]) -> ResetTar
 
 
 def _time(text: str) -> int | datetime:
-    # `reset_group` rejects a number before 1974 as a mistake, but accepts such a date.
-    ms = time_ms(text)
-    return ms if text.isdecimal() else datetime.fromtimestamp(ms / 1000, UTC)
+    return unambiguous_time(time_ms(text))
 
 
 def _setting(name: str, text: str) -> int | str:

@@ -23,6 +23,7 @@ from itertools import chain
 from typing import Any, cast
 
 from ringlog.client.consumer.core import ConsumerCore
+from ringlog.client.consumer.lookups import check_unit
 from ringlog.client.consumer.record_decoder import Run
 from ringlog.client.consumer.replays.time_range import RecordFilter
 from ringlog.client.consumer.replays.transaction_wait import TransactionWait
@@ -50,7 +51,7 @@ from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import existing_topic
 from ringlog.client.runtime.config import check_number
-from ringlog.client.runtime.units import MAX_TIMESTAMP_MS, as_timestamp
+from ringlog.client.runtime.units import MAX_TIMESTAMP_MS, as_timestamp, unambiguous_time
 from ringlog.storage.types import TopicPartition
 
 Bound = Mapping[int, int] | int | datetime | date | None
@@ -384,7 +385,8 @@ class Replay:
         if bound is None:
             return dict(missing)
         if isinstance(bound, int):
-            found = yield from reader._lookups.find_times(dict.fromkeys(partitions, bound))
+            times = dict.fromkeys(partitions, unambiguous_time(bound))
+            found = yield from reader._lookups.find_times(times)
             return {one: missing[one] if at is None else at for one, at in found.items()}
         return {one: bound.get(one.partition, missing[one]) for one in partitions}
 
@@ -404,6 +406,7 @@ def _checked_bound(name: str, bound: Bound) -> _Resolved:
         )
     elif bound is not None:
         check_number(name, bound, 0, MAX_TIMESTAMP_MS)
+        check_unit(bound)
     return bound
 
 

@@ -36,6 +36,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.deleted_times import check_complete
 from ringlog.client.fetch.gaps import Lost, accept_gaps, lost_text
 from ringlog.client.protocol.offset_gaps import count_records
+from ringlog.client.runtime.units import unambiguous_time
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -364,13 +365,14 @@ def _raise_lost(lost: Lost) -> None:
 
 
 def _seek_to_time(consumer: Consumer, since_ms: int, *, must_be_whole: bool) -> None:
+    since = unambiguous_time(since_ms)
     if not must_be_whole:
-        consumer.seek_to_timestamp(since_ms)
+        consumer.seek_to_timestamp(since)
         return
     # `seek_to_timestamp` would look an offset up again if it is deleted before the first fetch.
     partitions = sorted(consumer.assignment)
     ends = consumer.end_offsets(partitions, past_transactions=True)
-    for partition, offset in consumer.offsets_for_times(dict.fromkeys(ends, since_ms)).items():
+    for partition, offset in consumer.offsets_for_times(dict.fromkeys(ends, since)).items():
         consumer.seek(*partition, ends[partition] if offset is None else offset)
     find_each = consumer._lookups.find_each  # noqa: SLF001 as in `replay`
     check = check_complete(find_each, partitions, since_ms, option="--allow-incomplete")
@@ -548,7 +550,7 @@ def _end_offsets(
                 else:
                     errors.append(error)
     if span.until is not None and ends:
-        found = consumer.offsets_for_times(dict.fromkeys(ends, span.until))
+        found = consumer.offsets_for_times(dict.fromkeys(ends, unambiguous_time(span.until)))
         positions = ends | {one: offset for one, offset in found.items() if offset is not None}
         return consumer._run(span.filter.find_ends(positions, ends, SEARCH_TIMEOUT_MS))  # noqa: SLF001 as in `replay`
     return ends

@@ -16,7 +16,7 @@ from ringlog.client.errors import InvalidArgument, some_of
 from ringlog.client.fetch.gaps import Lost
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime.log_throttle import LogThrottle
-from ringlog.client.runtime.units import DURATION
+from ringlog.client.runtime.units import DURATION, unambiguous_time
 from ringlog.client.tables.rows import RowParser, parse_json
 from ringlog.services.files.export.destination import COMPRESSORS, STANDARD_OUTPUT, opened
 from ringlog.services.files.export.folder import folder_warning
@@ -219,8 +219,8 @@ def _field_names(options: _Options) -> list[str]:
 def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser) -> int:
     replay = Replay(
         options.topic,
-        options.since,
-        options.until,
+        None if options.since is None else unambiguous_time(options.since),
+        None if options.until is None else unambiguous_time(options.until),
         timeout_ms=TIMEOUT_MS,
         include_redriven=options.include_redriven,
         require_complete=options.require_complete,

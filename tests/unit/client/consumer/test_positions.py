@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from unittest.mock import patch
 
 import pytest
@@ -96,20 +97,20 @@ def test_pausing_all_covers_later_assignments_until_resume() -> None:
         assert reader.paused == {one}
 
 
-def test_timestamp_that_looks_like_seconds_or_an_offset_warns_once(
-    consumer: Consumer, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize("number", [1_800_000_000, 5])
+def test_a_time_that_looks_like_seconds_or_an_offset_is_refused(
+    consumer: Consumer, number: int
 ) -> None:
-    consumer.seek_to_timestamp(0)
-    consumer.seek_to_timestamp(1_800_000_000_000)
-    consumer.seek_to_timestamp(1_800_000_000)
-    consumer.seek_to_timestamp(5)
-    list(consumer.replay("t", start=3, end=3))
-    assert [
-        output.partition(" is interpreted as milliseconds")[0] for output in caplog.messages
-    ] == [
-        "1800000000",
-        "3",
-    ]
+    for call in (
+        consumer.seek_to_timestamp,
+        lambda time: consumer.offsets_for_times({T: time}),
+        lambda time: list(consumer.replay("t", start=time, end=0)),
+        lambda time: list(consumer.replay("t", start={0: 0}, end=time)),
+    ):
+        with pytest.raises(InvalidArgument, match=f"{number} looks like seconds or an offset"):
+            call(number)
+        call(0)
+        call(datetime.fromtimestamp(number / 1000, UTC))
 
 
 def test_a_partition_may_be_named_as_one_argument() -> None:

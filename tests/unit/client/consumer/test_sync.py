@@ -24,6 +24,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.gaps import Lost
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey, ListOffsetsResponse, ListOffsetsResult
+from ringlog.client.runtime.units import unambiguous_time
 from tests.fixtures.interrupts import seconds_to_interrupt
 from tests.unit.client.scripted_broker import CONNECT_MS, ScriptedBroker
 
@@ -253,11 +254,11 @@ def test_lost_range_is_reported_before_the_records_after_it(broker: ScriptedBrok
 
 def test_seeks_by_offset_time_and_end(broker: ScriptedBroker) -> None:
     with reading(broker, "two") as consumer:
-        consumer.seek_to_timestamp(3_000, ZERO)
+        consumer.seek_to_timestamp(unambiguous_time(3_000), ZERO)
         assert (consumer.position(*ZERO), consumer.position(*ONE)) == (3, 0)
         consumer.seek_to_end()
         assert (consumer.position(*ZERO), consumer.position(*ONE)) == (5, 5)
-        consumer.seek_to_timestamp(99_000)
+        consumer.seek_to_timestamp(unambiguous_time(99_000))
         assert (consumer.position(*ZERO), consumer.position(*ONE)) == (5, 5)
         consumer.seek_to_beginning(ONE)
         consumer.seek(*ZERO, 4)
@@ -272,7 +273,9 @@ def test_offsets_can_be_looked_up_for_unassigned_partitions(broker: ScriptedBrok
             TopicPartition("t", 0): 10,
         }
         assert consumer.beginning_offsets([ZERO, ONE]) == {ZERO: 0, ONE: 2}
-        assert consumer.offsets_for_times({ZERO: 2_500, ONE: 90_000}) == {ZERO: 3, ONE: None}
+        assert consumer.offsets_for_times(
+            {ZERO: unambiguous_time(2_500), ONE: unambiguous_time(90_000)}
+        ) == {ZERO: 3, ONE: None}
         assert consumer.end_offsets([]) == {}
         with pytest.raises(UnknownTopic):
             consumer.end_offsets([TopicPartition("nope", 0)])
