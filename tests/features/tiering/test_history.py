@@ -201,3 +201,11 @@ def test_a_range_is_complete_until_the_history_has_deleted_a_record_of_it(site):
         assert count(1001) == 0
         with pytest.raises(OffsetOutOfRange, match="is incomplete"):
             count(1000)
+
+        for _ in range(2):  # the first round can have begun before the deletion
+            next_checkpoint(broker.address)
+    with site.target() as broker:
+        site.restore(broker)
+        assert count(1001) == 0
+        with pytest.raises(OffsetOutOfRange, match="is incomplete"):
+            count(1000)

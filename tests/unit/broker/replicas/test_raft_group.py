@@ -231,6 +231,11 @@ def test_followers_leave_retention_to_the_leader(cluster: Replicated) -> None:
     cluster.advance(500)
     assert [cluster.partition_on(n).log.log_start for n in (1, 2, 3)] == [1, 1, 1]
 
+    # Each replica knows the deleted time, also one that starts again from the leader's snapshot.
+    cluster.refetch(3)
+    cluster.until(lambda: cluster.partition_on(3).log.log_start == 1)
+    assert [cluster.partition_on(n).log.deleted_ms for n in (1, 2, 3)] == [NOW_MS] * 3
+
 
 def test_isolated_leader_cannot_confirm_leadership(cluster: Replicated) -> None:
     sure, unsure = Waiter(), Waiter()
