@@ -81,7 +81,7 @@ with Admin() as admin:
 
     # 3. Fix the cause and redrive. The copy is for this group alone, so the export skips it.
     execute("INSERT OR IGNORE INTO shops VALUES ('south')")
-    admin.redrive("sales", "loader", only_this_group=True)
+    admin.redrive("sales", "loader")
     print("rows after the redrive:", load())
 
 # 4. Each export appends the records that the table does not have yet.

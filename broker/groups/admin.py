@@ -322,10 +322,12 @@ def reset(
     request: ResetGroupRequest,
     group: Group,
     epoch_of: Callable[[PartitionKey], int],
+    copies_end_of: Callable[[PartitionKey], int] = lambda _key: 0,
 ) -> tuple[list[Command], Sequence[PartitionKey]]:
     """Return the commands that reset offsets in a topic, and the affected partitions.
 
     `epoch_of` returns the leader epoch of the log that a partition's new offset refers to.
+    `copies_end_of` returns the argument `copies_end` of `Ledger.commit`.
 
     Raises:
         GroupNotEmpty: The group has Kafka members, or has members and `force` is not set.
@@ -355,7 +357,9 @@ def reset(
         if key in keys:
             raise InvalidRequest(f"partition {row.partition} is listed twice")
         keys[key] = None
-        commands += group.ledger(key).commit(row.offset, -1, "", log_epoch=epoch_of(key))
+        commands += group.ledger(key).commit(
+            row.offset, -1, "", log_epoch=epoch_of(key), copies_end=copies_end_of(key)
+        )
     return commands, list(keys)
 
 

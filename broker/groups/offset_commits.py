@@ -24,6 +24,7 @@ from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.holds import hold_offset
 from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.runtime.interface import Reply
+from ringlog.client.admin.dead_letter_topic import dead_letter_topic_name
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -120,6 +121,7 @@ class OffsetCommitHandler:
             (request.topic_uuid, row.partition): request.topic
             for row in request.partitions
             if self._is_beyond((request.topic_uuid, row.partition), row.offset)
+            or self._lacks_copies_end(request.topic, (request.topic_uuid, row.partition))
         }
         self._with_ends(reply, asked, partial(self._reset, request, reply), wait_for_election=False)
 
@@ -172,13 +174,31 @@ class OffsetCommitHandler:
         ends = self._context.ends.known(key)
         return offset > (0 if ends is None else ends.high_watermark)
 
+    def _may_have_copies(self, topic: str) -> bool:
+        """Return False if no redrive can have stored copies for this group in a topic."""
+        setting = self._group.settings.dead_letter_topic
+        name = dead_letter_topic_name(setting, topic, self._heartbeats.group_id)
+        return name in self._context.topics()
+
+    def _lacks_copies_end(self, topic: str, key: PartitionKey) -> bool:
+        return self._context.ends.known(key) is None and self._may_have_copies(topic)
+
+    def _copies_end(self, ends: LatestEnds, topic: str, key: PartitionKey) -> int:
+        """Return an offset below which the copies of earlier redrives are, or 0 without any."""
+        if not self._may_have_copies(topic):
+            return 0
+        if isinstance(end := ends.get(key), LatestEnd):
+            return end.offset
+        return self._context.known_end_offset(self._group.ledger(key))
+
     def _needs_latest_end(self, request: CommitOffsetsRequest, row: CommitPartition) -> bool:
         """Return True if a commit would be stored but is beyond the cached high watermark."""
         key = (row.topic_uuid, row.partition)
         ledger = self._group.ledgers.get(key)
         if request.only_first and ledger is not None and ledger.has_offset:
             return False
-        if not self._is_beyond(key, row.offset):
+        is_start = request.only_first and self._lacks_copies_end(row.topic, key)
+        if not (is_start or self._is_beyond(key, row.offset)):
             return False
         try:
             self._check(request, row)
@@ -198,7 +218,13 @@ class OffsetCommitHandler:
                 # epoch.
                 self._truncation.catch_up([key])
                 raise _end_unknown_error(request.topic, row.partition, ends[key])
-        commands, keys = reset(self._context, request, self._group, partial(self._epoch_of, ends))
+        commands, keys = reset(
+            self._context,
+            request,
+            self._group,
+            partial(self._epoch_of, ends),
+            partial(self._copies_end, ends, request.topic),
+        )
         self._context.restart_idle_time(self._heartbeats.group_id)
         self._heartbeats.change_ledgers(commands, keys)
         self._context.reply_after_commit(reply, Done())
@@ -263,7 +289,10 @@ class OffsetCommitHandler:
             else:
                 _check_within_log(row.topic, key, row.offset, ends)
             if request.only_first:
-                commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)
+                copies_end = self._copies_end(ends, row.topic, key)
+                commands = ledger.begin(
+                    row.offset, row.leader_epoch, log_epoch=epoch, copies_end=copies_end
+                )
             elif transaction is not None:
                 commands = [hold_offset(*transaction, row, epoch)]
             else:
@@ -273,8 +302,15 @@ class OffsetCommitHandler:
                     0 if known is None or row.is_seek else min(known.log_start, ledger.committed)
                 )
                 offset = max(row.offset, ledger.committed if row.only_forward else log_start)
+                # A member that seeks back may seek forward again without reading the originals.
+                # So it skips only the copies that the group has finished.
                 commands = ledger.commit(
-                    offset, row.leader_epoch, row.metadata, keeps=True, log_epoch=epoch
+                    offset,
+                    row.leader_epoch,
+                    row.metadata,
+                    keeps=True,
+                    log_epoch=epoch,
+                    copies_end=0 if row.is_seek else None,
                 )
             first = self._group.register_topic(row.topic, self._context.topics()[row.topic])
             self._context.change(self._heartbeats.group_id, [*first, *commands])

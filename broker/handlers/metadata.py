@@ -271,6 +271,7 @@ class MetadataHandlers:
                 ],
                 warnings=warnings_of(topic),
                 lineage=lineage_of(topic.config),
+                created_ms=topic.created_ms,
             )
         )
 

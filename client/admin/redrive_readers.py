@@ -22,10 +22,6 @@ _SKIPPING = frozenset({"native", "share"})
 """The protocols whose members never get the copies for another group."""
 _FILTER = f"skip the records whose header {ONE_GROUP_HEADER} names another group"
 
-UNLISTED_READERS = (
-    f"readers without a group also receive these records, except in a replay; they can {_FILTER}"
-)
-
 
 def reader_warnings(
     list_groups: Callable[[], Iterable[GroupListing]],
@@ -47,7 +43,6 @@ def reader_warnings(
         group_id,
         only_this_group=only_this_group,
         verb=verb,
-        option="--only-this-group",
     )
 
 
@@ -73,7 +68,6 @@ def log_readers(
         group_id,
         only_this_group=only_this_group,
         verb="would receive" if dry_run else "will receive",
-        option="only_this_group=True",
     ):
         log.warning("redrive for group %s: %s", group_id, text)
 
@@ -85,28 +79,22 @@ def _warnings(
     *,
     only_this_group: bool,
     verb: str,
-    option: str,
 ) -> list[str]:
-    """`option` is how the user asks for copies that only one group receives."""
     again = f"{verb} these records again"
     if isinstance(groups, RinglogError):
         which = "groups of Kafka clients" if only_this_group else "other groups"
         return [f"any {which} that read {topic} {again}; cannot list the groups: {groups}"]
     others = [one for one in groups if topic in one.topics and one.group_id != group_id]
-    skipping = ", ".join(one.group_id for one in others if one.protocol in _SKIPPING)
+    if not only_this_group:
+        names = ", ".join(one.group_id for one in others)
+        return [f"other groups that read {topic} {again}: {names}"] if others else []
     unknown = ", ".join(one.group_id for one in others if not one.protocol)
     kafka = ", ".join(one.group_id for one in others if one.protocol not in {"", *_SKIPPING})
     remedy = f"they must {_FILTER}"
-    if not only_this_group:
-        remedy = f"even with {option}, Kafka clients must {_FILTER}"
     warnings = []
-    if skipping and not only_this_group:
-        warnings.append(
-            f"other groups that read {topic} {again}: {skipping}; {option} prevents that"
-        )
     if kafka:
         warnings.append(f"groups of Kafka clients that read {topic} {again}: {kafka}; {remedy}")
     if unknown:
-        condition = " if they use Kafka clients" if only_this_group else ""
-        warnings.append(f"other groups that read {topic} {again}{condition}: {unknown}; {remedy}")
+        condition = "if they use Kafka clients"
+        warnings.append(f"other groups that read {topic} {again} {condition}: {unknown}; {remedy}")
     return warnings

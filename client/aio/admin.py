@@ -19,7 +19,7 @@ from ringlog.client.admin.sync import Admin, make_id
 from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.aio.operations import run
 from ringlog.client.kafka_hints import with_attribute_hints, with_keyword_hints
-from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
+from ringlog.client.network.engine import closed_error, monotonic_ms
 from ringlog.client.network.operations import Steps
 from ringlog.client.runtime import default_cluster
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
@@ -54,7 +54,7 @@ class AsyncAdmin(NotCopyable):
     """Asyncio admin client. It belongs to one event loop and works as a context manager.
 
     Each method has the same behaviour and errors as the `Admin` method of the same name. The
-    `match` and `on_progress` functions of `redrive` are called in the event loop.
+    functions `match`, `on_progress` and `visit` are called in the event loop.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class AsyncAdmin(NotCopyable):
 
     def _open_client(self, connections: ClientConfig) -> None:
         self._client = AsyncClient(connections)
-        self._calls = AdminCalls(connections.request_timeout_ms, monotonic_ms, make_id, wall_ms)
+        self._calls = AdminCalls(connections.request_timeout_ms, monotonic_ms, make_id)
 
     def _reconnect_to(self, connections: ClientConfig) -> bool:
         """See `default_cluster.Movable`."""
@@ -150,6 +150,7 @@ class AsyncAdmin(NotCopyable):
     apply_plan = _async_method(Admin.apply_plan)
     cancel_plan = _async_method(Admin.cancel_plan)
     list_scheduled = _async_method(Admin.list_scheduled)
+    scan_scheduled = _async_method(Admin.scan_scheduled)
     describe_balancer = _async_method(Admin.describe_balancer)
     pause_balancer = _async_method(Admin.pause_balancer)
     resume_balancer = _async_method(Admin.resume_balancer)
@@ -169,6 +170,7 @@ class AsyncAdmin(NotCopyable):
 
     create_dead_letter_topic = _async_method(Admin.create_dead_letter_topic)
     list_dead_letters = _async_method(Admin.list_dead_letters)
+    scan_dead_letters = _async_method(Admin.scan_dead_letters)
     count_dead_letters = _async_method(Admin.count_dead_letters)
     purge_dead_letters = _async_method(Admin.purge_dead_letters)
     describe_dead_letters = _async_method(Admin.describe_dead_letters)

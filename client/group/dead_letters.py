@@ -1,7 +1,7 @@
 """What consumers need to know about dead letters: topic names and redrives for one group.
 
 A redrive for one group marks its batches (see `storage.records.one_group`). Other groups ack such a
-batch without delivering it.
+batch without delivering it, and readers without a group skip it. After a rewind, so does the group.
 """
 
 from ringlog.client.errors import InvalidGroup, NotAuthorized, UnknownGroup, UnknownTopic
@@ -12,6 +12,7 @@ from ringlog.client.protocol.groups import (
     GROUPS_TOPIC,
     PrepareGroupRequest,
     PrepareGroupResponse,
+    Rewinds,
     coordinator_partition,
 )
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
@@ -19,10 +20,11 @@ from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.record import Record
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.lazy import LazyRecords
-from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
+from ringlog.storage.records.one_group import FAILED_AT_HEADER, ONE_GROUP_EPOCH, only_group
 
 AUTO = "auto"
 VISIBILITY_CHECKS = 100
+_MAX_OFFSET_DIGITS = 19
 
 
 def is_for_other_group(
@@ -32,6 +34,14 @@ def is_for_other_group(
     if header.producer_epoch != ONE_GROUP_EPOCH or not records:
         return False
     return only_group(header, records[0].headers) not in {None, group_id.encode()}
+
+
+def is_repeat(copy: Record, rewinds: Rewinds) -> bool:
+    """Return True if one of a group's rewinds covers both a one-group copy and its original."""
+    text = (dict(copy.headers).get(FAILED_AT_HEADER) or b"") if rewinds else b""
+    if not text.isdigit() or len(text) > _MAX_OFFSET_DIGITS:
+        return False
+    return any(start <= int(text) < stop and copy.offset < end for start, stop, end in rewinds)
 
 
 def prepare_dead_letter_topic(

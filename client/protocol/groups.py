@@ -140,6 +140,11 @@ class Retry(Message):
     """Time until the retry is due."""
 
 
+Rewinds = tuple[tuple[Int64, Int64, Int64], ...]
+"""In each `(start, stop, end)`, a group reads the offsets from `start` to `stop` again. It skips
+the copies of those records that a redrive has stored below `end`."""
+
+
 class LedgerView(Message):
     """A partition's progress, as needed by its new owner."""
 
@@ -159,6 +164,8 @@ class LedgerView(Message):
     """
     log_epoch: Int64 = -1
     """The leader epoch to which these offsets refer, or -1."""
+    rewinds: Rewinds = ()
+    """In each `(start, stop, end)`, skip the copies below `end` of the records in that range."""
 
 
 class Grant(Message):

@@ -9,6 +9,7 @@ from msgspec import structs
 from starlette.responses import Response
 
 from ringlog.client import InvalidArgument, UnknownTopic
+from ringlog.client.admin.redrive import size_of
 from ringlog.client.admin.redrive_readers import reader_warnings
 from ringlog.client.group_info import DeadLetter
 from ringlog.services.console.browse import Preview, preview
@@ -38,12 +39,9 @@ def detail(visit: Visit) -> Response:
         for row in visit.session.monitor.latest().dead_letters
         if (row.topic, row.group_id) == (topic, group_id)
     ]
-    sizes = (max(row.size_bytes, row.remote_bytes) // max(1, row.records) for row in stored_in)
-    letter_bytes = max(sizes, default=0)
-    limit = min(MAX_LISTED, 1 + MAX_LISTED_BYTES // (1 + letter_bytes))
-    letters = visit.admin.list_dead_letters(topic, group_id, limit, pending=pending)
+    letters, is_cut = _oldest(visit, topic, group_id, pending=pending)
     total = len(letters)
-    if total == limit:
+    if is_cut:
         total = visit.admin.count_dead_letters(topic, group_id, pending=pending)
     reasons = Counter(map(_kind, letters))
     return visit.render(
@@ -63,6 +61,26 @@ def detail(visit: Visit) -> Response:
         letter_id=_letter_id,
         original=lambda letter: _original(visit, letter),
     )
+
+
+def _oldest(
+    visit: Visit, topic: str, group_id: str, *, pending: bool
+) -> tuple[list[DeadLetter], bool]:
+    """Return the dead letters that a page covers, and whether there may be more."""
+    letters: list[DeadLetter] = []
+    size_bytes = 0
+
+    def has_room() -> bool:
+        return len(letters) < MAX_LISTED and size_bytes < MAX_LISTED_BYTES
+
+    def keep(letter: DeadLetter) -> bool:
+        nonlocal size_bytes
+        letters.append(letter)
+        size_bytes += size_of(letter)
+        return has_room()
+
+    visit.admin.scan_dead_letters(topic, group_id, keep, pending=pending)
+    return letters, not has_room()
 
 
 def redrive_form(visit: Visit) -> Response:
@@ -106,7 +124,7 @@ def redrive(visit: Visit) -> Outcome:
         topic,
         group_id,
         match=_previewed_selection(visit, "redriven"),
-        only_this_group=visit.text("receivers") == "group",
+        only_this_group=visit.text("receivers") != "all",
     )
     warnings = [f"The redrive stopped early: {result.stopped}"] if result.stopped else []
     if result.refused:
@@ -217,7 +235,7 @@ def resend(visit: Visit) -> Outcome:
     group_id = visit.text("group")
     if "value" not in visit.fields:
         raise InvalidArgument("nothing was resent", hint="enter the corrected value")
-    only_this_group = visit.text("receivers") == "group"
+    only_this_group = visit.text("receivers") != "all"
     back = url("dead-letters", topic, group_id)
     if (null_letter := visit.text("null_letter")) and not visit.fields["value"]:
         result = visit.admin.redrive(

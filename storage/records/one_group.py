@@ -12,6 +12,16 @@ from ringlog.storage.records.batch import BatchHeader
 
 ONE_GROUP_EPOCH: Final = 2**15 - 1
 ONE_GROUP_HEADER: Final = "ringlog.redrive.group"
+FAILED_AT_HEADER: Final = "ringlog.redrive.offset"
+"""The offset of the record that failed, if the copy is known to be in the same log."""
+ADDED_BYTES: Final = 2_048
+"""By how much a copy may exceed `max.message.bytes`. That covers all headers of a redrive."""
+
+
+def size_limit(header: BatchHeader, max_batch_bytes: int) -> int:
+    """Return how large this batch may be in a topic with the given limit."""
+    is_one_copy = header.producer_epoch == ONE_GROUP_EPOCH and header.record_count == 1
+    return max_batch_bytes + ADDED_BYTES if is_one_copy else max_batch_bytes
 
 
 def only_group(header: BatchHeader, headers: Iterable[tuple[str, bytes | None]]) -> bytes | None:

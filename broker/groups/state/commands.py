@@ -15,6 +15,7 @@ import msgspec
 
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import InvalidGroup
+from ringlog.client.protocol.groups import Rewinds
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.transactions import EMPTY, Participant
 from ringlog.storage.types import Buffer
@@ -146,6 +147,7 @@ class Begun(LedgerCommand, frozen=True, gc=False, array_like=True, tag=20):
     offset: int
     leader_epoch: int
     log_epoch: int = NO_EPOCH
+    rewinds: Rewinds = ()
 
 
 class OffsetCommitted(LedgerCommand, frozen=True, gc=False, array_like=True, tag=21):
@@ -162,6 +164,8 @@ class OffsetCommitted(LedgerCommand, frozen=True, gc=False, array_like=True, tag
 
     Only the state below it is kept.
     """
+    rewinds: Rewinds = ()
+    """Replaces the ledger's rewinds, unless `keeps` or `cut` is set."""
 
 
 class Settled(LedgerCommand, frozen=True, gc=False, array_like=True, tag=22):
@@ -264,6 +268,7 @@ class LedgerRestored(LedgerCommand, frozen=True, gc=False, array_like=True, tag=
     rejected: int
     log_epoch: int = NO_EPOCH
     rewound: int = 0
+    rewinds: Rewinds = ()
 
 
 class Held(LedgerCommand, frozen=True, gc=False, array_like=True, tag=32):

@@ -53,11 +53,12 @@ from ringlog.broker.groups.state.commands import (
     Retried,
     Settled,
 )
+from ringlog.broker.groups.state.rewinds import after_move, at_start, truncated
 from ringlog.broker.groups.state.spans import Spans
 from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import Busy, InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet, pairs
-from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry
+from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry, Rewinds
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
 _SPARE = 64
@@ -219,6 +220,7 @@ class Ledger:
         "partition",
         "rejected",
         "retries",
+        "rewinds",
         "rewound",
         "search_from",
         "settled",
@@ -246,6 +248,8 @@ class Ledger:
         """Total number of records rejected while dead letters were disabled."""
         self.rewound = 0
         """Total number of finished records that were lost in log truncations."""
+        self.rewinds: Rewinds = ()
+        """Which redriven copies to skip. See the module `rewinds`."""
         self.settled = RangeSet()
         self.retries: Spans[RetryState] = Spans()
         self.parking: Spans[DeadLetterState] = Spans()
@@ -318,6 +322,7 @@ class Ledger:
             parking=_from(self.parking.flat(), self.committed),
             careful_until=self.careful_until,
             log_epoch=self.log_epoch,
+            rewinds=self.rewinds,
         )
 
     def pending_dead_letters(
@@ -356,6 +361,7 @@ class Ledger:
                 rejected=self.rejected,
                 log_epoch=self.log_epoch,
                 rewound=self.rewound,
+                rewinds=self.rewinds,
             ),
             *(
                 Settled(*key, flat[first : first + 2 * _SNAPSHOT_RANGES], 0, self.log_epoch)
@@ -391,13 +397,17 @@ class Ledger:
     # -- Deciding --------------------------------------------------------------------------
 
     def begin(
-        self, offset: int, leader_epoch: int, *, log_epoch: int = NO_EPOCH
+        self, offset: int, leader_epoch: int, *, log_epoch: int = NO_EPOCH, copies_end: int = 0
     ) -> list[AnyLedgerCommand]:
-        """Return the command that sets the initial offset, unless one is already committed."""
+        """Return the command that sets the initial offset, unless one is already committed.
+
+        Redriven copies for this group id may exist below `copies_end`.
+        """
         _check_offset(offset)
         if self.has_offset:
             return []
-        return [Begun(self.topic_uuid, self.partition, offset, leader_epoch, log_epoch)]
+        rewinds = at_start(offset, copies_end)
+        return [Begun(self.topic_uuid, self.partition, offset, leader_epoch, log_epoch, rewinds)]
 
     def commit(
         self,
@@ -407,6 +417,7 @@ class Ledger:
         *,
         keeps: bool = False,
         log_epoch: int = NO_EPOCH,
+        copies_end: int | None = None,
     ) -> list[AnyLedgerCommand]:
         """Return the command that moves the committed offset forwards or backwards to `offset`.
 
@@ -414,6 +425,8 @@ class Ledger:
         letters. The caller must then grant the partition in a new epoch, or late acks could finish
         records that should be redelivered. With `keeps`, a forward move leaves the state above
         `offset` unchanged.
+
+        Pass `copies_end` as for `begin` if the group's members will read from `offset` on.
 
         Raises:
             InvalidRequest: The offset is out of range or the metadata is too long.
@@ -429,7 +442,14 @@ class Ledger:
         if not keeps:
             self.check_not_held()
         key = (self.topic_uuid, self.partition)
-        return [OffsetCommitted(*key, offset, leader_epoch, metadata, keeps, log_epoch)]
+        command = OffsetCommitted(*key, offset, leader_epoch, metadata, keeps, log_epoch)
+        if keeps or copies_end is None:
+            return [command]
+        if not self.has_offset:
+            return [replace(command, rewinds=at_start(offset, copies_end))]
+        progress = max(self.committed, self.settled.end)
+        rewinds = after_move(self.rewinds, self.committed, progress, offset, copies_end)
+        return [replace(command, rewinds=rewinds)]
 
     def skip_expired(self, log_start: int) -> list[AnyLedgerCommand]:
         """Return the command, if any, that skips records deleted below `log_start` by retention."""
@@ -497,6 +517,7 @@ class Ledger:
                     self.committed = self.search_from = command.offset
                     self.leader_epoch = command.leader_epoch
                     self.log_epoch = command.log_epoch
+                    self.rewinds = command.rewinds
             case OffsetCommitted():
                 self._offset_committed(command)
             case CopyNumbered():
@@ -523,6 +544,7 @@ class Ledger:
             self._settle(self.committed, command.offset)
             return
         self.committed = self.search_from = command.offset
+        self.rewinds = command.rewinds
         self.careful_until = 0
         self.crashed.clear()
         self.settled.clear()
@@ -540,6 +562,7 @@ class Ledger:
         self.committed = self.search_from = min(self.committed, cut)
         self.careful_until = min(self.careful_until, cut)
         self.crashed.subtract(cut, _MAX_OFFSET)
+        self.rewinds = truncated(self.rewinds, cut)
         for producer_id, hold in self.holds.items():
             kept = [edge for part in RangeSet(hold.ranges).parts(0, cut) for edge in part]
             commit = hold.commit and replace(hold.commit, offset=min(hold.commit.offset, cut))
@@ -617,6 +640,7 @@ class Ledger:
         self.rejected = command.rejected
         self.log_epoch = command.log_epoch
         self.rewound = command.rewound
+        self.rewinds = command.rewinds
 
     def _settle_all(self, ranges: list[int]) -> None:
         if len(self.settled) < MAX_UNSETTLED or not ranges:
@@ -646,6 +670,8 @@ class Ledger:
             self.settled.drop_below(self.committed)
         if self.crashed:
             self.crashed.drop_below(self.committed)
+        if self.rewinds:
+            self.rewinds = tuple(one for one in self.rewinds if one[2] > self.committed)
         if self.overdue:
             self.overdue.drop_below(self.committed)
         if self.careful_until and self.careful_until <= self.committed:

@@ -19,7 +19,14 @@ from ringlog.client.admin.dead_letter_topic import (
     parse_fetch_response,
     read_at,
 )
-from ringlog.client.admin.redrive import BATCH_BYTES, BLOCK, RedriveOptions, encode_copies, size_of
+from ringlog.client.admin.redrive import (
+    BATCH_BYTES,
+    BLOCK,
+    Copies,
+    RedriveOptions,
+    encode_copies,
+    size_of,
+)
 from ringlog.client.errors import (
     BrokerError,
     InvalidRequest,
@@ -63,8 +70,8 @@ class _Redrive:
         is_source = owner.uuid_hex == source.topic_uuid.hex() or owner.topic == source.name
         if not owner.group_id or not is_source:
             raise InvalidRequest(f"{letters.name!r} is no dead-letter topic of {source.name!r}")
-        self._options = RedriveOptions(None, only_this_group=True).for_topic(
-            len(source.partitions), settings_of(source).values
+        self._options = RedriveOptions(None).for_topic(
+            len(source.partitions), settings_of(source).values, source.created_ms
         )
         if self._options.is_compacted:  # other readers would take an old value for the latest
             raise InvalidRequest("a redrive to a compacted topic needs the right to write it")
@@ -104,12 +111,10 @@ class _Redrive:
 
     async def _produce(self, letters: list[DeadLetter]) -> None:
         request, runtime = self._request, self._context.runtime
-        encoded: Pending[bytes] = Pending()
-        job = partial(
-            encode_copies, self._dlq, letters, self._options, request.generation, runtime.now_ms()
-        )
+        encoded: Pending[Copies] = Pending()
+        job = partial(encode_copies, self._dlq, letters, self._options, request.generation)
         runtime.run(job, encoded.complete)
-        batch = await encoded
+        batch = (await encoded).batch
         if throttle := self._context.quotas.throttle(self._reply.user, "in"):
             turn: Pending[Turn] = Pending()
             throttle.acquire(self._reply.sender, len(batch), turn.complete, QUOTA_WAIT_MS)

@@ -10,6 +10,7 @@ from ringlog.storage.types import Quota
 from tests.features.backup.conftest import contents
 from tests.fixtures import gaps
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
+from tests.fixtures.largest_copy import offsets_for, redrive_largest_record
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 
@@ -199,6 +200,16 @@ def test_a_record_that_was_redriven_for_one_group_stays_hidden_from_the_others(s
         with consumer_of(target.address, "t", group_id="other") as consumer:
             assert [one.value for one in read(consumer, 2)] == [b"0", b"[x]"]
         assert work(target, 2) == [b"0", b"[x]"]
+
+
+def test_the_largest_record_counts_once_after_a_restore_and_a_rewind(site):
+    with site.source() as source, site.target() as target, Admin(target.address) as admin:
+        redrive_largest_record(source.address)
+        site.now(source)
+        site.restore(target)
+        assert offsets_for(target.address, "g") == [1]
+        admin.reset_group("g", "t", to="earliest")
+        assert offsets_for(target.address, "g") == [0]
 
 
 def test_small_batches_come_back_if_the_target_takes_only_a_part_of_each_run(site, monkeypatch):

@@ -335,7 +335,8 @@ def test_redrive_into_a_compacted_topic_does_not_replace_newer_values(broker):
         result = admin.redrive("t", "g")
         assert (result.redriven, result.refused) == (1, 1)
         assert "no longer the latest of its key" in result.why
-        assert [record.key for record in consumer.replay("t", {0: 3})] == [b"a"]
+        copies = consumer.replay("t", {0: 3}, include_redriven=True)
+        assert [record.key for record in copies] == [b"a"]
 
 
 def test_redrive_passes_a_dead_letter_that_was_lost_to_damage(tmp_path):

@@ -48,7 +48,7 @@ def test_a_redrive_sends_each_record_once_after_rewinds_and_redrives(broker, adm
     fail_again(broker, admin)
     for dry_run in (True, False):
         result = admin.redrive("t", "g", dry_run=dry_run)
-        assert (result.redriven, result.duplicates) == (100, 200)
+        assert (result.redriven, result.duplicates) == (100, 100)
     assert [one.origin for one in received(broker)] == [("t", 0, n) for n in range(100)]
     assert admin.count_dead_letters("t", "g", pending=True) == 0
 
@@ -79,7 +79,7 @@ def test_another_group_skips_the_copies_of_what_it_has_processed(broker, admin):
     book = idempotent(MemoryStore(), name="book")(lambda record: booked.append(record.value))
     make_topic(broker.address, "t", 2)
     work(broker, reject)
-    admin.redrive("t", "g")
+    admin.redrive("t", "g", only_this_group=False)
     copy, _ = received(broker)
     with BatchProducer(broker.address) as producer:
         producer.send("t", "follow-up", headers=copy.headers)
@@ -163,9 +163,9 @@ def test_a_corrected_record_is_sent_once_with_its_latest_value_after_a_rewind(br
     make_topic(broker.address, "t", 1)
     work(broker, reject)
     for offset, value in enumerate(["11", "12"]):
-        admin.resend_dead_letter("t", "g", 0, offset, value)
+        admin.resend_dead_letter("t", "g", 0, offset, value, only_this_group=False)
         work(broker, reject)
     for _ in range(2):
         fail_again(broker, admin)
-        admin.redrive("t", "g")
+        admin.redrive("t", "g", only_this_group=False)
         assert [(one.origin.offset, one.value) for one in received(broker)] == [(0, b"12")]

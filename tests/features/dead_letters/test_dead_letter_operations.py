@@ -55,7 +55,7 @@ def test_largest_record_is_redriven(broker, admin, compression):
     reject(broker, admin, 1)
     assert admin.redrive("t", "g").redriven == 1
     with Consumer(bootstrap_servers=broker.address) as consumer:
-        assert [one.value for one in consumer.replay("t")] == [value, value]
+        assert [one.value for one in consumer.replay("t", include_redriven=True)] == [value, value]
 
 
 def test_monitor_subscribes_before_the_first_dead_letter(broker, admin, clients):

@@ -35,6 +35,8 @@ def test_record_without_room_for_more_headers_does_not_block_its_group(broker, s
             (letter,) = admin.list_dead_letters("t", "g")
             is_same = (letter.record.value, letter.headers) == (value, headers)
             assert is_same
-            assert admin.redrive("t", "g").redriven == 1
+            if size > 1:
+                assert "only --all-groups can" in admin.redrive("t", "g").why
+            assert admin.redrive("t", "g", only_this_group=False).redriven == 1
             consumer.run(reject_the_original, until_end=True)
     assert seen == [True, True]

@@ -66,16 +66,17 @@ def test_a_programs_redrive_names_the_other_groups(tmp_path, caplog):
             with member(address, group_id=group_id) as consumer:
                 consumer.run(consumer.reject, until_end=True)
         until(lambda: admin.count_dead_letters(TOPIC, GROUP) == 4)
+        to_all = {"only_this_group": False}
         text = (
             "redrive for group billing: other groups that read orders {} receive these records "
-            "again: mailer; only_this_group=True prevents that"
+            "again: mailer"
         )
-        assert warnings_of(admin.redrive, dry_run=True) == [text.format("would")]
-        assert warnings_of(admin.resend_dead_letter, 0, 0, b"x") == [text.format("will")]
-        assert not warnings_of(admin.resend_dead_letter, 0, 1, b"x", only_this_group=True)
+        assert warnings_of(admin.redrive, dry_run=True, **to_all) == [text.format("would")]
+        assert warnings_of(admin.resend_dead_letter, 0, 0, b"x", **to_all) == [text.format("will")]
+        assert not warnings_of(admin.resend_dead_letter, 0, 1, b"x")
         assert not warnings_of(admin.discard_dead_letters, match=lambda one: one.offset == 2)
-        assert warnings_of(admin.redrive) == [text.format("will")]
-        assert not warnings_of(admin.redrive)
+        assert warnings_of(admin.redrive, **to_all) == [text.format("will")]
+        assert not warnings_of(admin.redrive, **to_all)
 
 
 def test_a_cancelled_wait_leaves_later_jobs_to_other_members(tmp_path):

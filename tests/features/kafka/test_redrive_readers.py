@@ -34,12 +34,9 @@ def test_redrive_and_resend_name_the_kafka_groups_and_the_header(capfd):
         with kafka_consumer("spark") as assigned:
             assigned.commit(offsets=[kafka.TopicPartition("t", 0, 1)], asynchronous=False)
 
-        text = dlq("redrive", "--dry-run")
-        assert "again: audit; --only-this-group prevents that" in text
-        assert text.count("audit") == 1
-        assert "again: warehouse; even with --only-this-group" in text
+        assert "again: audit, spark, warehouse" in dlq("redrive", "--dry-run", "--all-groups")
         for words in (["redrive", "--dry-run"], ["resend", "--record", "0@0", "--value", "two"]):
-            text = dlq(*words, "--only-this-group")
+            text = dlq(*words)
             assert "again: warehouse; they must skip" in text
             assert "if they use Kafka clients: spark;" in text
             assert "ringlog.redrive.group" in text

@@ -4,6 +4,7 @@ from ringlog.client import BatchProducer, TopicPartition
 from ringlog.client.fetch.gaps import Lost
 from tests.fixtures import deleted_records, gaps
 from tests.fixtures.clients import consumer_of
+from tests.fixtures.largest_copy import offsets_for, redrive_largest_record
 from tests.fixtures.waiting import until
 
 
@@ -96,6 +97,18 @@ def test_one_group_copy_hides_no_key_on_the_standby(pair):
     pair.lose_first()
     gaps.compact(pair.second.address)
     assert group_reads(pair.second) == [0]
+
+
+def test_the_largest_record_counts_once_after_a_failover_and_a_rewind(pair):
+    redrive_largest_record(pair.first.address)
+    with pair.mirror():
+        pair.wait_for_copy("t")
+        until(lambda: pair.second.committed("g") == {("t", 0): 1})
+    pair.lose_first()
+    assert offsets_for(pair.second.address, "other") == [0]
+    assert offsets_for(pair.second.address, "g") == [1]
+    pair.second.admin.reset_group("g", "t", to="earliest")
+    assert offsets_for(pair.second.address, "g") == [0]
 
 
 def test_copying_continues_after_compaction_has_removed_a_producer_id(pair):

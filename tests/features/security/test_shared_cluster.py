@@ -55,7 +55,7 @@ def do_the_jobs(broker, writer, reader, values):
     assert work_off(broker, reader, values[:2].__contains__) == values[2:]
     with broker.admin(reader) as own:
         assert own.list_topics() == ["orders", "orders.billing.dlq"]
-        assert own.redrive("orders", "billing", only_this_group=True).redriven == 2
+        assert own.redrive("orders", "billing").redriven == 2
         assert work_off(broker, reader) == values[:2]
         assert own.purge_dead_letters("orders", "billing") == 2
     with Consumer(bootstrap_servers=broker.address, credentials=reader) as replaying:
@@ -100,8 +100,8 @@ def test_the_rights_to_purge_and_redrive_allow_nothing_else(broker, admin):
         for refused in (
             lambda: produce(broker, "orders", key=key),
             lambda: produce(broker, "orders.billing.dlq", key=key),
-            lambda: own.redrive("orders", "billing"),
-            lambda: own.resend_dead_letter("orders", "billing", 0, 0, "x", only_this_group=True),
+            lambda: own.redrive("orders", "billing", only_this_group=False),
+            lambda: own.resend_dead_letter("orders", "billing", 0, 0, "x"),
             lambda: own.delete_records("orders", 0, 1),
             lambda: own.delete_records("orders.audit.dlq", 0, 1),
             lambda: own.delete_topic("orders.billing.dlq"),
@@ -126,7 +126,7 @@ def test_each_hint_names_the_least_right_that_is_enough(broker, admin):
     jobs = [
         ("read write", lambda own, _: own.resend_dead_letter(*where, 0, 0, "new")),
         ("read", lambda own, _: own.discard_dead_letters(*where)),
-        ("read redrive", lambda own, _: own.redrive(*where, only_this_group=True)),
+        ("read redrive", lambda own, _: own.redrive(*where)),
         ("purge", lambda own, _: own.purge_dead_letters(*where)),
         ("read", lambda own, _: own.reset_group("new", "orders", "earliest", create=True)),
         ("write", cancel),
@@ -181,7 +181,7 @@ def test_readers_outwait_a_quota_and_name_it(broker, admin, monkeypatch, caplog)
     admin.alter_user("billing", quota=Quota(bytes_out_per_second=123_456))
     with broker.admin(key) as own, consumer(broker, key, (), request_timeout_ms=2_000) as reader:
         assert len(own.list_dead_letters("orders", "billing")) == 1
-        assert own.redrive("orders", "billing", only_this_group=True).redriven == 1
+        assert own.redrive("orders", "billing").redriven == 1
         with contextlib.closing(reader.replay("orders")) as records:
             assert next(records).offset == 0
     assert caplog.text.count("quota of 123,456 bytes per second") == 1
@@ -194,9 +194,9 @@ def test_one_rule_lets_a_group_redrive_and_a_refusal_names_the_option(broker, ad
     produce(broker, "orders", b"x")
     work_off(broker, key, bool)
     with broker.admin(key) as own:
-        with pytest.raises(NotAuthorized, match="with --only-this-group"):
-            own.redrive("orders", "billing")
-        assert own.redrive("orders", "billing", only_this_group=True).redriven == 1
+        with pytest.raises(NotAuthorized, match="without --all-groups"):
+            own.redrive("orders", "billing", only_this_group=False)
+        assert own.redrive("orders", "billing").redriven == 1
 
 
 @pytest.mark.parametrize("right", [pytest.param("write", marks=pytest.mark.long), "redrive"])
@@ -208,7 +208,7 @@ def test_a_redrive_outwaits_a_quota_for_writing(broker, admin, caplog, right):
     work_off(broker, key, bool)
     admin.alter_user("billing", quota=Quota(bytes_in_per_second=25_000))
     with Admin(broker.address, credentials=key, request_timeout_ms=5_000) as own:
-        assert own.redrive("orders", "billing", only_this_group=True).redriven == 2
+        assert own.redrive("orders", "billing").redriven == 2
     assert admin.describe_topic("orders").partitions[0].log_end == 4
     assert caplog.text.count("quota of 25000 bytes per second") == 1
 
@@ -220,7 +220,7 @@ def test_a_wildcard_does_not_allow_a_redrive_to_the_schemas(broker, admin):
     admin.create_topic("_ringlog_schemas")
     dead_letter(broker, key, "_ringlog_schemas", "billing")
     with broker.admin(key) as own, pytest.raises(NotAuthorized):
-        own.redrive("_ringlog_schemas", "billing", only_this_group=True)
+        own.redrive("_ringlog_schemas", "billing")
 
 
 @pytest.mark.parametrize("group_id", [None, "billing"])

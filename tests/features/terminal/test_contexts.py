@@ -195,8 +195,8 @@ def test_records_go_to_and_come_from_the_context(shop, broker, piped, tmp_path):
         ("topic alter orders --config retention.ms=1h", "would delete up to about 0 of 10"),
         ("group delete mail", "would delete group mail"),
         ("group reset mail orders --to latest", "would move orders-0 from offset 4 to 10"),
-        ("dlq redrive orders billing", "would redrive 3 records"),
-        ("dlq resend orders billing --record 0@7 --value new", "would receive these records"),
+        ("dlq redrive orders billing --all-groups", "would redrive 3 records"),
+        ("dlq resend orders billing --record 0@7 --value new --all-groups", "would receive these"),
         ("dlq purge orders billing", "3 now, 3 pending"),
         ("dlq discard orders billing", "Discard 3 dead letters"),
     ],
@@ -222,8 +222,8 @@ def test_yes_dry_runs_and_harmless_changes_do_not_ask(prod, shop):
         "topic delete orders --dry-run",
         "topic alter orders --config retention.ms=30d",
         "group reset mail orders --to latest --dry-run",
-        "dlq redrive orders billing --only-this-group --match card",
-        "dlq redrive orders billing --yes",
+        "dlq redrive orders billing --match card",
+        "dlq redrive orders billing --all-groups --yes",
         "group reset mail orders --to latest --yes",
         "group delete mail --yes",
         "topic delete orders --yes",
@@ -270,7 +270,7 @@ def test_other_deletions_ask_too(prod, shop, broker, tmp_path):
     [
         "topic delete-records orders --partition 0 --before-offset -1",
         "group reset mail orders --to latest",
-        "dlq redrive orders billing",
+        "dlq redrive orders billing --all-groups",
     ],
 )
 def test_what_arrives_during_the_question_is_not_affected(line, prod, broker, monkeypatch):

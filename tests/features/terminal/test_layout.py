@@ -129,14 +129,6 @@ def test_match_and_record_search_beyond_the_shown_letters(shop, broker, piped):
     assert err.startswith("not found: 0@1;")
 
 
-def test_a_search_that_stops_early_fails(shop, broker, piped, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.cli.dlq._MOST_SEARCHED", 1)
-    line = ("dlq", "show", "orders", "billing", "--match", "card", "--max-records", 1)
-    code, _, err = piped(*line, "-b", broker.address)
-    assert code == 1
-    assert "searched only the oldest 1 of 3; --max-records 3 searches all" in err
-
-
 def test_lists_show_records_lag_and_pending_dead_letters(shop, screen):
     shop.create_topic("t" * 70)
     shop.discard_dead_letters("orders", "billing", match=lambda letter: letter.offset == 8)

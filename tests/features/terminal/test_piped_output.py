@@ -31,6 +31,9 @@ def test_piped_output_json_and_exit_codes_are_unchanged(shop, broker, piped):
     commands = re.findall(r"^\$ (.*)$", pinned, re.MULTILINE)
     assert len(commands) > 25
     shop.alter_group("billing", retry_order="continue")  # the default of that release
+    # A redrive went to all groups then, and its warning named the option against that.
+    pinned = pinned.replace("even with --only-this-group, Kafka clients must", "they must")
+    pinned = pinned.replace("again: mail;", "again if they use Kafka clients: mail;")
     assert transcript(piped, broker.address, commands) == pinned
 
 

@@ -56,7 +56,7 @@ def check_deliveries(log, before, group, records):
     """A group got each of its records once and in order. `before` has the entries at its start."""
     offsets = [one.offset for one in records]
     assert offsets == sorted(set(offsets)), f"group {group} received {offsets}"
-    missing = log.due(group) - set(offsets)
+    missing = log.due(group) - log.repeats(group) - set(offsets)
     assert not missing, f"group {group} missed the records at {sorted(missing)}"
     allowed = before.due(group) | {at for at in before.orphans() if at >= log.positions[group]}
     for one in records:

@@ -108,6 +108,16 @@ class Log:
             if at >= self.positions[group] and one.only_for in (None, group)
         }
 
+    def repeats(self, group):
+        """Return the copies that a rewound group may skip, because it reads their originals."""
+        origins, found = set(), set()
+        for at, one in self.written.items():
+            if at >= self.positions[group]:
+                if one.only_for and one.origin in origins:
+                    found.add(at)
+                origins.add(one.origin)
+        return found
+
 
 class Model:
     """The topic's partitions, and the dead letters of each (group, partition) in order."""

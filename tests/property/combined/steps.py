@@ -215,7 +215,9 @@ def consume(run, group=None, share=None):
         for record in records:
             handle(record)
 
-    if is_interrupted and any(log.due(group) & log.required() for log in model.logs):
+    if is_interrupted and any(
+        (log.due(group) - log.repeats(group)) & log.required() for log in model.logs
+    ):
         with system.consumer(TOPIC, group_id=group, on_lost=id) as consumer:
             for record in until(lambda: consumer.poll(1), "a record"):
                 handle(record)

@@ -28,7 +28,6 @@ class AdminHarness:
             30_000,
             lambda: self.bench.clock_ms,
             lambda: b"%016d" % len(self.requests),
-            lambda: self.bench.wall_ms,
         )
         self.requests: list[Message] = []
         self.lose: Callable[[Message], bool] = lambda _body: False

@@ -278,7 +278,7 @@ def command(  # noqa: PLR0913  one parameter per option
     if group_id is not None and peek:
         starts = committed_offsets(topics, group_id, bootstrap_servers)
         span = dataclasses.replace(span, from_beginning=True)
-        _read_without_group(topics, span, write, max_records, bootstrap_servers, starts)
+        _read_without_group(topics, span, write, max_records, bootstrap_servers, starts, group_id)
     elif group_id is not None:
         read_as_member(
             topics,
@@ -326,6 +326,7 @@ def _read_without_group(
     max_records: int | None,
     bootstrap_servers: str | None,
     starts: dict[TopicPartition, int],
+    peeked_group: str = "",
 ) -> None:
     with Consumer(
         bootstrap_servers=bootstrap_servers,
@@ -335,6 +336,7 @@ def _read_without_group(
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
         _assign_partitions(consumer, topics, span)
+        consumer._poller.peek_for(peeked_group)  # noqa: SLF001 no program needs this
         for partition, offset in starts.items():
             consumer.seek(*partition, offset)
         if span.since is not None:

@@ -1,7 +1,6 @@
 """`ringlog scheduled`: add, list and cancel records that are delivered later."""
 
 import os
-import sys
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -9,6 +8,7 @@ from contextlib import contextmanager
 import click
 
 from ringlog.client import BatchProducer
+from ringlog.client.admin.scheduled import ScheduledRecord
 from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.options import (
@@ -19,17 +19,17 @@ from ringlog.tools.cli.options import (
     time_ms,
 )
 from ringlog.tools.cli.output import (
+    TERMINAL_ROWS,
+    TablePages,
     escape_text,
+    listing_limit,
     print_json,
-    print_table,
     say,
     timestamp_text,
     without_delivery_errors,
 )
 
 SHOWN_BYTES = 200
-SHOWN_RECORDS = 100
-ALL_RECORDS = 2**31 - 1
 
 
 @click.group(name="scheduled")
@@ -83,34 +83,35 @@ def add(
     "--max",
     "most",
     type=click.IntRange(min=1),
-    help=f"How many to list. Default: {SHOWN_RECORDS} in a table on a terminal, otherwise all.",
+    help=f"How many to list. Default: all, or {TERMINAL_ROWS} in a terminal's table.",
 )
 @bootstrap_option
 @json_option
 def list_all(topic: str, most: int | None, bootstrap_servers: str | None, *, as_json: bool) -> None:
-    """List the pending records that are due first."""
-    if most is None:
-        most = SHOWN_RECORDS if sys.stdout.isatty() and not as_json else ALL_RECORDS
-    with open_admin(bootstrap_servers) as admin:
-        found = admin.list_scheduled(topic, min(most + 1, ALL_RECORDS))
-    if len(found) > most:
-        del found[most:]
-        say(f"more than {most} records are pending; --max lists more")
-    if as_json:
-        for one in found:
+    """List the pending records, by due time."""
+    limit = listing_limit(most, as_json=as_json)
+    table = TablePages(("id", "due", "key", "value"))
+    count = 0
+
+    def show(one: ScheduledRecord) -> bool:
+        nonlocal count
+        count += 1
+        if count > limit:
+            return False
+        if as_json:
             content = {"key": _text(one.key), "value": _text(one.value)}
             print_json({"id": one.id, "deliver_at_ms": one.deliver_at_ms, **content})
-        return
-    rows = [
-        (
-            one.id,
-            timestamp_text(one.deliver_at_ms),
-            _text(one.key) or "",
-            _text(one.value[:SHOWN_BYTES]),
-        )
-        for one in found
-    ]
-    print_table(("id", "due", "key", "value"), rows)
+        else:
+            due = timestamp_text(one.deliver_at_ms)
+            table.add((one.id, due, _text(one.key) or "", _text(one.value[:SHOWN_BYTES])))
+        return True
+
+    with open_admin(bootstrap_servers) as admin:
+        admin.scan_scheduled(topic, show)
+    if not as_json:
+        table.finish()
+    if count > limit:
+        say(f"more than {limit} records are pending; --max lists more")
 
 
 def _text(data: bytes | None) -> str | None:

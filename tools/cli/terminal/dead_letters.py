@@ -5,6 +5,8 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ringlog.client.group_info import DeadLetter
 from ringlog.tools.cli.output import counted, time_text, timestamp_text
 from ringlog.tools.cli.terminal import layout
@@ -29,6 +31,14 @@ class _Reason(NamedTuple):
     """With `*` in place of the ids that differ between its variants."""
     variants: dict[str, str]
     """Maps each exact reason to the ids that stand for those `*`."""
+
+
+def abridged(letter: DeadLetter) -> DeadLetter:
+    """Return no more of a dead letter than an overview shows."""
+    record = letter.record
+    key = record.key and record.key[:_SHOWN_BYTES]
+    value = record.value and record.value[:_SHOWN_BYTES]
+    return replace(letter, record=replace(record, key=key, value=value, headers=()))
 
 
 def print_overview(

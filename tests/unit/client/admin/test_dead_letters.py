@@ -198,19 +198,6 @@ def test_pending_skips_redriven_dead_letters_in_list_and_count() -> None:
     assert harness.run(calls.count_dead_letters(TOPIC, GROUP, pending=True)) == 0
 
 
-def test_default_limit_warns_when_it_truncates(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    harness = AdminHarness()
-    make_dead_letters(harness, 3)
-    harness.run(harness.calls.list_dead_letters(TOPIC, GROUP, 2))
-    for limit in (3, 2):
-        monkeypatch.setattr("ringlog.client.admin.dead_letters.DEFAULT_LIST_LIMIT", limit)
-        assert len(harness.run(harness.calls.list_dead_letters(TOPIC, GROUP))) == limit
-    (message,) = caplog.messages
-    assert "the oldest 2 of 3 dead letters" in message
-
-
 def test_topic_that_the_group_never_read_raises_instead_of_listing_nothing() -> None:
     harness = AdminHarness()
     harness.bench.create("other")

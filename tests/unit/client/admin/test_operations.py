@@ -30,7 +30,7 @@ from ringlog.client.protocol.messages import (
     TopicMetadata,
 )
 
-CALLS = AdminCalls(5_000, lambda: 0, lambda: b"i" * 16, lambda: 0)
+CALLS = AdminCalls(5_000, lambda: 0, lambda: b"i" * 16)
 
 
 def topic_of(partitions: int) -> MetadataResponse:

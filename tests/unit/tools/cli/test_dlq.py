@@ -54,14 +54,14 @@ class Admin:
             name=name, topic_uuid=topic_uuid, config=owner, partitions=partitions
         )
 
-    def list_dead_letters(
-        self, topic: str, group_id: str, max_records: int, *, pending: bool
-    ) -> list[DeadLetter]:
-        self.calls.append(("list", topic, group_id, max_records))
-        return [one for one in self.letters if not (pending and one.redriven)][:max_records]
+    def scan_dead_letters(self, topic: str, group_id: str, visit, *, pending: bool) -> None:
+        self.calls.append(("scan", topic, group_id))
+        for one in self.letters:
+            if not (pending and one.redriven) and visit(one) is False:
+                break
 
-    def count_dead_letters(self, topic: str, group_id: str, *, pending: bool) -> int:
-        return len(self.list_dead_letters(topic, group_id, 1_000, pending=pending))
+    def count_dead_letters(self, _topic: str, _group_id: str, *, pending: bool) -> int:
+        return sum(not (pending and one.redriven) for one in self.letters)
 
     def list_groups(self) -> list[GroupListing]:
         return [
@@ -150,7 +150,7 @@ def test_show_prints_source_and_reason(
     out = capsys.readouterr().out
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in out.splitlines()]
     assert ["1970-01-01 00:00:00 UTC", "orders-0@17", "4", "boom", "k", "v\\x1b", ""] in rows
-    assert admin.calls == [("list", "orders", "billing", 7)]
+    assert admin.calls == [("scan", "orders", "billing")]
     assert main(["dlq", "show", "orders", "billing", "--json"]) == Exit.DONE
     found = json.loads(capsys.readouterr().out)
     assert (found["offset"], found["reason"], found["key"]) == (17, "boom", "k")
@@ -252,7 +252,9 @@ def test_redrive_warns_about_other_groups(
     monkeypatch.setattr(admin, "groups", [*admin.groups, ("audit", "orders"), ("mail", "orders")])
     for typed, verb in (([], "will receive"), (["--dry-run"], "would receive")):
         assert main(["dlq", "redrive", "orders", "billing", *typed]) == Exit.DONE
-        assert f"orders {verb} these records again: audit, mail; --only" in capsys.readouterr().err
+        assert "audit" not in capsys.readouterr().err
+        assert main(["dlq", "redrive", "orders", "billing", "--all-groups", *typed]) == Exit.DONE
+        assert f"orders {verb} these records again: audit, mail" in capsys.readouterr().err
 
     def refuse(_self: object) -> None:
         raise Busy("no coordinator")
