@@ -1,6 +1,6 @@
 """Simulated applications that use an `AsyncConsumer` in each of the supported styles.
 
-They make only public calls and follow the rules in docs/reference/groups.md.
+They make only public calls and follow the rules in docs/reference/poll-loops.md.
 """
 
 import asyncio

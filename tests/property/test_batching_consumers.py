@@ -186,7 +186,7 @@ def test_poison_record_of_a_strictly_batching_consumer_is_eventually_dead_letter
 
 @pytest.mark.parametrize("mode", MODES)
 def test_consumer_that_acks_on_an_empty_poll_dead_letters_only_the_poison_record(mode: str) -> None:
-    """The pattern in docs/reference/groups.md. Writing the record crashes the process."""
+    """The pattern in docs/reference/poll-loops.md. Writing the record crashes the process."""
     group = Group(1, 40, group_mode=mode)
 
     async def work(consumer: AsyncConsumer) -> None:
