@@ -9,6 +9,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidArgument
 from ringlog.services.console import browse
 from ringlog.services.console.payloads import payload
+from ringlog.services.console.visit import TEMPLATES
 from tests.fixtures import gaps
 
 START_MS = 1_700_000_000_000  # 2023-11-14 22:13:20 UTC
@@ -223,3 +224,8 @@ def test_help_has_no_markdown_and_errors_keep_the_case_of_names(browser):
         assert "and keeps the latest record of each key." in text
         assert not re.search(r"`|\]\(", text)
     assert "orders-0 has no record" in browser.open("/topics/orders/records/0/5").text
+
+
+def test_a_hint_shows_commands_as_code_and_other_text_as_text():
+    page = TEMPLATES.from_string('{% import "parts.html" as parts %}{{ parts.advice(hint) }}')
+    assert page.render(hint="run `ls <b>` & wait") == "run <code>ls &lt;b&gt;</code> &amp; wait"
