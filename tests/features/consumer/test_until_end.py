@@ -103,8 +103,10 @@ def test_does_not_wait_for_deleted_records(address, name):
     fill(address, name, 3)
     with Admin(address) as admin:
         admin.delete_records(name, 0, 5)
-    with Consumer(name, group_id=name, bootstrap_servers=address) as consumer:
+    lost = []
+    with Consumer(name, group_id=name, bootstrap_servers=address, on_lost=lost.append) as consumer:
         assert drain(consumer) == []
+    assert [(one.from_offset, one.to_offset) for one in lost] == [(2, 5)]
 
 
 def test_raises_if_the_topic_is_deleted(address, name):

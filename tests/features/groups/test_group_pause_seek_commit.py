@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record, TopicPartition
-from ringlog.client.errors import ClientForked, GroupSettingsDiffer
+from ringlog.client.errors import ClientForked, GroupSettingsDiffer, OffsetOutOfRange
 from tests.fixtures.clients import fill
 from tests.fixtures.consumer_group import (
     GROUP,
@@ -199,6 +199,8 @@ def test_consumer_does_not_wait_for_the_delay_of_an_obsolete_retry(
         if order == "block":
             with Admin(address) as admin:
                 admin.delete_records(*ZERO, 2)
+            with pytest.raises(OffsetOutOfRange, match="offsets 1 to 2"):
+                take(consumer, 1)
         else:
             consumer.commit({ZERO: 0})
         assert take(consumer, 1)[0].offset == (2 if order == "block" else 1)

@@ -161,6 +161,8 @@ def test_seek_to_a_deleted_offset_continues_at_the_log_start(tmp_path: Path) -> 
             consumer.seek(TOPIC, 0, 0)
             consumer.commit()
             consumer.resume()
+            with pytest.raises(errors.OffsetOutOfRange, match="offsets 0 to 2"):
+                take(consumer, 1)
             assert [one.offset for one in take(consumer, 1)] == [2]
 
 

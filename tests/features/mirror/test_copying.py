@@ -180,7 +180,10 @@ def test_offsets_are_kept_when_the_source_has_deleted_records(pair, caplog):
     first.admin.delete_records("orders", 0, 150)
     fill(first.address, "orders", 10)
     pair.copy("orders")
-    assert [row[1] for row in second.records("orders")] == [*range(40, 100), *range(150, 160)]
+    lost = []
+    offsets = [row[1] for row in second.records("orders", on_lost=lost.append)]
+    assert offsets == [*range(40, 100), *range(150, 160)]
+    assert [(one.from_offset, one.to_offset) for one in lost] == [(100, 150)]
     assert "orders-0: the source deleted offsets 100 to 149 before they were copied" in caplog.text
 
 
