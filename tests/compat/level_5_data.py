@@ -53,7 +53,7 @@ def write_discards(folder):
 def check_discards(address):
     with Admin(address) as admin:
         assert [one.record.value for one in admin.list_dead_letters("t", "g")] == ORDERS
-        assert admin.redrive("t", "g").redriven == 2
+        assert admin.redrive("t", "g", only_this_group=False).redriven == 2
     assert values(address, "t") == [*ORDERS, b"corrected", b"pending", b"also pending"]
 
 

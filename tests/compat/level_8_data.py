@@ -86,7 +86,7 @@ def check(folder, **settings):
         rows = [b'{"a":"%d","b":"%d"}' % (number, number + 1) for number in (1, 3, 5)]
         assert values(broker.address, "rows") == rows
 
-        assert admin.redrive("numbers", "g").redriven == LETTERS // 2
+        assert admin.redrive("numbers", "g", only_this_group=False).redriven == LETTERS // 2
         copies = [int(one.value) for one in reader.replay("numbers", start={0: LETTERS})]
         assert copies == [*range(1, LETTERS, 2), *range(0, LETTERS, 2)]
 

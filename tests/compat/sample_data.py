@@ -100,7 +100,7 @@ def check(address, other_topics=()):
             assert sorted((each.partition, each.offset) for each in records) == expected
             consumer.commit()
             assert consumer.committed("orders", 0) == 301
-        assert admin.redrive("orders", "billing").redriven == 1
+        assert admin.redrive("orders", "billing", only_this_group=False).redriven == 1
         [redriven] = reader.replay("orders", start={0: 301, 1: 41})
         assert redriven.value == letter.record.value
 

@@ -25,7 +25,7 @@ INPUTS = 70
 
 def values(address, topic):
     with consumer_of(address) as consumer:
-        return [one.value for one in consumer.replay(topic)]
+        return [one.value for one in consumer.replay(topic, include_redriven=True)]
 
 
 def committed(address, group):
