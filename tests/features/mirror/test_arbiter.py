@@ -84,7 +84,8 @@ def test_the_standby_takes_over_and_the_old_primary_returns_read_only(pair, arme
         producer.send("orders", b"before").result()
         pair.wait_for_copy("orders")
         first.stop()
-        assert producer.send("orders", b"after").result(WAIT_TIMEOUT_S).offset == 2
+        offset = producer.send("orders", b"after").result(WAIT_TIMEOUT_S).offset
+        assert offset == second.gap_end("orders")
     (takeover,) = until(lambda: armed.mirror.watch.takeovers)
     assert takeover.detected_ms - takeover.last_heartbeat_ms >= FAILOVER_MS
     armed.stop_mirror()

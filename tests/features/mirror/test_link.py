@@ -65,7 +65,8 @@ def test_a_failback_keeps_the_shared_records_off_the_link(pair, link, caplog, po
     first.start()
     link.captured = bytearray()
     with pair.mirror():
-        until(lambda: first.ends("ledger") == [102, 102, 2])
+        ends = [second.gap_end("ledger", number) + 2 for number in range(3)]
+        until(lambda: first.ends("ledger") == ends)
         until(lambda: first.admin.list_topics() == ["ledger", "ledger.unmirrored.2"])
     crossed = sum(mark in link.captured for mark in marks)
     assert crossed < 40 if policy == "delete" else crossed > 180
