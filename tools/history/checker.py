@@ -18,7 +18,7 @@ reports these kinds of anomaly:
 Source: the checker of jepsen.tests.kafka.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -47,6 +47,15 @@ class Final(NamedTuple):
     log_start: int
     end: int
     records: Mapping[int, bytes]
+    gaps: tuple[tuple[int, int], ...] = ()
+    """The ranges that failovers have left unused, in ascending order."""
+
+    def used_offsets(self) -> Iterator[int]:
+        """Yield the offsets from `log_start` to `end` that are in no gap."""
+        offset = self.log_start
+        for start, end in (*self.gaps, (self.end, self.end)):
+            yield from range(offset, min(start, self.end))
+            offset = max(offset, end)
 
 
 class History:
@@ -183,7 +192,7 @@ class History:
         """Check the history against the final partition contents, and return all anomalies."""
         locations: dict[bytes, tuple[TopicPartition, int]] = {}
         for partition, found in final.items():
-            for offset in range(found.log_start, found.end):
+            for offset in found.used_offsets():
                 if offset not in found.records and not self.is_removable(partition, offset):
                     self._report(f"skip: {partition}@{offset} cannot be read at the end")
             for offset, value in found.records.items():

@@ -70,6 +70,10 @@ class ClusterSite(ExitStack):
         with Consumer(bootstrap_servers=self.address) as consumer:
             return list(consumer.replay(topic))
 
+    def gaps(self):
+        with Admin(self.address) as admin:
+            return [row.gaps for row in admin.describe_topic(TOPIC).partitions]
+
     def saved_values(self):
         with Admin(self.address) as admin:
             names = [name for name in admin.list_topics() if ".unmirrored." in name]
@@ -161,7 +165,7 @@ def test_killing_a_whole_site_loses_under_5_s_and_recovers_within_30_s(sites, zo
                 primary.start()
             until(primary.may_take_over, lambda: lines)
         producer.flush(WAIT_TIMEOUT_S)
-        final = standby.records()
+        final, gaps = standby.records(), standby.gaps()
         until(lambda: all(int(record.value) in load.received_s for record in final))
         until(lambda: len(primary.records()) == len(final))
         copy = primary.records()
@@ -172,7 +176,7 @@ def test_killing_a_whole_site_loses_under_5_s_and_recovers_within_30_s(sites, zo
     assert contents(copy) == contents(final)
     lost = set(range(len(load.deliveries))) - {int(record.value) for record in final}
     assert {b"%100d" % number for number in lost} <= first.saved_values() | second.saved_values()
-    assert anomalies(load, final, lost) == []
+    assert anomalies(load, final, lost, gaps) == []
     repeated = len(load.received) - len(load.received_s)
     print(f"the group received {repeated} records again")  # noqa: T201 for the docs
     assert repeated < KILLS * 2 * RECORDS_PER_S, "a group's progress is copied at least every 2 s"
@@ -211,7 +215,7 @@ def kill_and_time(primary, load, lines):
     }
 
 
-def anomalies(load, final, lost):
+def anomalies(load, final, lost, gaps):
     """Check everything except the records that a failback saved."""
     history = History()
     history.expect_group()
@@ -227,7 +231,9 @@ def anomalies(load, final, lost):
     logs = {TopicPartition(TOPIC, number): {} for number in range(PARTITIONS)}
     for record in final:
         logs[TOPIC, record.partition][record.offset] = record.value
-    return history.check({key: Final(0, max(log) + 1, log) for key, log in logs.items()})
+    return history.check(
+        {key: Final(0, max(log) + 1, log, gaps[key.partition]) for key, log in logs.items()}
+    )
 
 
 def write_once(client, address, numbers, acked):
