@@ -135,8 +135,10 @@ def test_a_group_passes_an_accepted_loss_and_counts_it(site, mode):
                 fetch(broker, 100)
             assert site.run("backup", "accept-loss", "t", "--yes", "-b", broker.address)[0] == 0
             time.sleep(FAILURE_MS / 1000)
-            with Consumer("t", group_id="g", **options) as consumer:
+            lost = []
+            with Consumer("t", group_id="g", on_lost=lost.append, **options) as consumer:
                 assert ack_until(consumer, 196) == [(n, 1) for n in range(200) if n // 4 != 25]
+            assert [(one.from_offset, one.to_offset) for one in lost] == [(100, 104)]
         (row,) = admin.describe_group("g").partitions
         assert (row.committed, row.lost) == (200, 4)
 

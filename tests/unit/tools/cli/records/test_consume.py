@@ -60,7 +60,17 @@ class FakeConsumer:
         self.at: dict[TopicPartition, int] = {}
         self.paused: set[TopicPartition] = set()
         self.polls = 0
+        self._poller = self._client = self.network = self.metadata = self
         FakeConsumer.made.append(self)
+
+    def filter_by(self, _wanted: object) -> None:
+        pass
+
+    def gaps(self, _topic: str, _partition: int) -> tuple[()]:
+        return ()
+
+    def peek_for(self, _group_id: object) -> None:
+        pass
 
     def __enter__(self) -> Self:
         return self
