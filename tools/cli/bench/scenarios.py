@@ -553,6 +553,31 @@ def _transactions(data_dir: Path | None, logs: Path | None, records: int, **size
 
 
 @scenario(
+    "pipeline",
+    shared.records(200_000),
+    click.option("--database-url", metavar="URL", help="An empty database, for a further sink."),
+    shared.logs,
+    shared.warm_up,
+    shared.runs,
+)
+def _pipeline(
+    data_dir: Path | None, logs: Path | None, database_url: str | None, records: int, **sizes: int
+) -> Outcome:
+    """Measure a stage with an output beside a Kafka that flushes, and an idempotent batch sink.
+
+    Kafka is skipped unless `bench peers --install` has downloaded it.
+    """
+    require_extra("this benchmark", "bench", "confluent_kafka")
+    require_extra("this benchmark", "sqlalchemy", "sqlalchemy")
+    from ringlog.tools.bench.peers import pipeline
+
+    brokers, _ = _present(peer_brokers.STREAMING)
+    with entrant.entered(data_dir, brokers, samples.real(records, logs), **sizes) as (home, both):
+        rates = of_comparisons(pipeline.measure(both, home, database_url, sizes["runs"]))
+    return rates._replace(figures={"rates": rates.figures})
+
+
+@scenario(
     "retention",
     shared.count("--records", 200_000, "Records between two flushes of the producer."),
     shared.seconds(5, "Duration of each run."),
