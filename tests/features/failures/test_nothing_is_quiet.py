@@ -113,8 +113,7 @@ def test_the_guides_handlers_that_send_lose_nothing_on_a_full_disk(
 ):
     guide = (ROOT / f"docs/guides/{page}.md").read_text()
     program = re.search(rf"# {name}\.py\n(.*?)```", guide, re.DOTALL)[1]
-    impatient = program.replace("BatchProducer(", "BatchProducer(delivery_timeout_ms=500, ")
-    (tmp_path / f"{name}.py").write_text(impatient)
+    (tmp_path / f"{name}.py").write_text(program)
     words = [sys.executable, f"{name}.py"]
     if page == "workers":
         words = command(*re.search(r"\$ ringlog (worker invoices:.*) 2>", guide)[1].split())
@@ -134,7 +133,7 @@ def test_the_guides_handlers_that_send_lose_nothing_on_a_full_disk(
     with LocalBroker(directory=data, disk_reserve_bytes=2**40) as broker:
         with start(broker) as process:
             try:
-                until(lambda: "has paused" in log.read_text(), log.read_text)
+                until(lambda: "not stored yet" in log.read_text(), log.read_text)
             finally:
                 process.send_signal(signal.SIGINT)
         with Admin(broker.address) as admin:
