@@ -35,6 +35,7 @@ BURSTS, BURST_RECORDS = 20, 12
 RECORDS = BURSTS * BURST_RECORDS
 SLOW_S = 7
 """Longer than a transaction may take."""
+BACKOFF_MS = 10
 MAX_HOLD_UP_MS = 8_000
 WRITER = "ringlog.client.producer.transactions.output_writer"
 
@@ -134,6 +135,7 @@ class World:
         self.mode = ("ordered", "shared")[seed % 2]
         self.takes_batches = seed % 4 >= 2
         self.has_faults = seed % 5 != 4
+        self.retries_in_place = seed % 8 < 4
         self.is_troubled = self.has_faults
         self.processes = {}
         self.counts = Counter()
@@ -165,6 +167,9 @@ class World:
             patch.setattr(f"{module}.AsyncClient", partial(_Client, self))
         for module in (WRITER, "ringlog.client.aio.producer"):
             patch.setattr(f"{module}.new_rng", lambda: random.Random(self.rng.random()))
+        if self.retries_in_place:
+            patch.setattr("ringlog.client.group.redelivery.futility.FUTILE_RECORDS", 1)
+            patch.setattr("ringlog.client.group.failures.policy.DEFAULT_BACKOFF_MS", BACKOFF_MS)
         producer = partial(_Producer, self)
         producer.send = _Producer.send
         patch.setattr(f"{WRITER}.BatchProducer", producer)
@@ -230,7 +235,7 @@ class World:
             group_mode=self.mode,
             session_timeout_ms=2_000,
             max_attempts=8,
-            retry_backoff_ms=10,
+            retry_backoff_ms=BACKOFF_MS,
             retry_backoff_max_ms=50,
         ) as consumer:
             if self.takes_batches:

@@ -92,6 +92,8 @@ class KeyQueues:
         """The number of queued records, not counting the heads."""
         self.dissolved: dict[int, object] = {}
         """The keys of records that have returned from a queue to first delivery, by offset."""
+        self.retries_in_place = False
+        """Whether a worker has retried the latest failure itself. Such ones start no queue."""
         self._key_at = {} if key_at is None else key_at
         """The keys of failed and queued records, by offset."""
         self._progress: dict[object, _Progress] = {}
@@ -136,6 +138,8 @@ class KeyQueues:
     def has_outgrown_windows(self, head: int) -> bool:
         """Return True if the queue with this head should dissolve."""
         key = self._key_at.get(head)
+        if self.retries_in_place and len(self._queues.get(key, ())) > MIN_WINDOW:
+            return True
         if (progress := self._progress.get(key)) is None or progress.passed < MIN_WINDOW:
             return False
         length = len(self._queues[key])
@@ -169,7 +173,7 @@ class KeyQueues:
 
     def fail(self, start: int, end: int) -> bool:
         """Queue the failed offsets [start, end). Return True if any was not queued before."""
-        is_new = False
+        is_new = self.retries_in_place = False
         for offset in range(start, end):
             if (key := self._key_at.get(offset)) is None:
                 continue

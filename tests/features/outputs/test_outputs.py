@@ -13,6 +13,7 @@ from ringlog.client import (
     Consumer,
     InvalidArgument,
     Output,
+    RejectRecord,
     UnknownTopic,
 )
 from ringlog.client.group.acks import output_queue
@@ -342,3 +343,37 @@ def test_job_does_not_sit_out_the_batch_wait(pipeline):
         lambda got: sizes.append(len(got)), 10, 3_600_000, until_end=True
     )
     assert sizes == [10, 10, 5]
+
+
+@pytest.mark.parametrize("kind", ["run", "threads", "async"])
+def test_futile_retries_happen_in_place_and_keep_the_rules(pipeline, kind):
+    pipeline.admin.create_topic(pipeline.source)
+    with BatchProducer(pipeline.address, value_serializer="json") as producer:
+        for number in range(1_200):
+            producer.send(pipeline.source, {"number": number}, key=number % 23)
+    bad, late, rejected = range(5, 1_200, 12), 1_198, 1_196
+    calls = []
+
+    def function(record):
+        number = record.value.pop("number")  # so each attempt needs a fresh value
+        calls.append((number, record.attempt))
+        if (number, record.attempt) == (rejected, 2):
+            raise RejectRecord("never")
+        if number in bad or (number in (late, rejected) and record.attempt < 2):
+            raise ValueError("bad")
+        return number
+
+    run(pipeline, kind, function, value_deserializer="json", retry_backoff_ms=500)
+    expected = numbers_except(1_200, *bad, rejected)
+    assert sorted(pipeline.output(), key=lambda one: one % 23) == sorted(
+        expected, key=lambda one: one % 23
+    )
+    assert sorted(calls) == sorted(
+        [(one, 1) for one in range(1_200)] + [(one, 2) for one in (*bad, late, rejected)]
+    )
+    letters = pipeline.admin.list_dead_letters(pipeline.source, pipeline.name)
+    assert sorted((one.offset, one.attempts) for one in letters) == [
+        (one, 2) for one in sorted([*bad, rejected])
+    ]
+    if kind == "run":
+        assert calls[calls.index((bad[-1], 1)) + 1] == (bad[-1], 2)
