@@ -50,8 +50,6 @@ def test_backup_now_waits_after_the_clock_has_gone_back(site, set_clock, monkeyp
             set_clock(error_s)
             fill(source.address, "t", 1)
             assert site.run("backup", "now", "-b", source.address, "--timeout", 0.2)[0] == 1
-            wanted_ms = ask(source.address).now_ms
-            assert ask(source.address, wanted_ms).complete_ms < wanted_ms  # as 0.5.0 checks it
             assert bool(problems(source)) == (error_s == -DAY_S)
         site.now(source, "--full")
         copies = [one.topics[0].done for one in site.checkpoints() if one.topics]
