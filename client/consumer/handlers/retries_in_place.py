@@ -20,6 +20,7 @@ from ringlog.client.record import Record
 
 TIME_LIMIT_PARTS = 10
 """The attempts share one time limit, so another begins only in the first of so many parts."""
+_IMMUTABLE = frozenset({str, bytes, int, float, bool, type(None)})
 
 
 def next_attempt(group: Group, poller: Poller, record: Record, error: object) -> Record | None:
@@ -30,7 +31,10 @@ def next_attempt(group: Group, poller: Poller, record: Record, error: object) ->
     if cause is not Cause.BAD_DATA or is_last_attempt(record, settings):
         return None
     call = FailedCall([record], Source.HANDLER, cause, "", response=response)
-    if poller.runs_application_code or not may_hurry(call, settings):
+    # The handler may have changed the key or the value. Only the polling thread may run the
+    # application's deserializer, because it is watched there.
+    must_decode = poller.deserializes and not {type(record.key), type(record.value)} <= _IMMUTABLE
+    if (must_decode and poller.runs_application_code) or not may_hurry(call, settings):
         return None
     with group.changed:
         since_ms = monotonic_ms() - core.max_processing_ms // TIME_LIMIT_PARTS
@@ -44,7 +48,7 @@ def next_attempt(group: Group, poller: Poller, record: Record, error: object) ->
         block, _ = found
         key_queues = core.partitions[block.partition].redeliveries.key_queues
     fresh = [record]
-    if poller.deserializes:  # the handler may have changed the key or the value
+    if must_decode:
         fresh = (stored and poller.decode_again([stored])) or []
     if not fresh:
         return None

@@ -345,6 +345,19 @@ def test_job_does_not_sit_out_the_batch_wait(pipeline):
     assert sizes == [10, 10, 5]
 
 
+def test_text_from_any_deserializer_is_retried_in_place(pipeline):
+    fill_with_keys(pipeline, 600, keys=23)
+    calls = []
+
+    def function(record):
+        calls.append(record.offset)
+        if record.offset % 12 == 5:
+            raise ValueError("bad")
+
+    run(pipeline, "run", function, value_deserializer=bytes.decode, retry_backoff_ms=500)
+    assert calls[calls.index(593) + 1] == 593
+
+
 @pytest.mark.parametrize("kind", ["run", "threads", "async"])
 def test_futile_retries_happen_in_place_and_keep_the_rules(pipeline, kind):
     pipeline.admin.create_topic(pipeline.source)
