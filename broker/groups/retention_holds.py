@@ -20,10 +20,10 @@ from functools import partial
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.groups.chunk_holds import ChunkHolds
-from ringlog.broker.health.wording import some_partitions
 from ringlog.broker.replicas.cleaner import Cleaner
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.wording import some_partitions
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC
 from ringlog.client.protocol.health import Problem, problem

@@ -20,7 +20,6 @@ from ringlog.broker.health.overload import OverloadRules, overload_as_cause, ove
 from ringlog.broker.health.progress import LeaderProgress
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.restores import restore_problems
-from ringlog.broker.health.wording import some_partitions
 from ringlog.broker.peers.gossip import Link
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
@@ -28,6 +27,7 @@ from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.scheduled.service import ScheduleService
 from ringlog.broker.tiering.service import Tiering
+from ringlog.broker.wording import some_partitions
 from ringlog.client.protocol.health import Problem, broken_link, problem
 from ringlog.client.protocol.mirror import DIFFERS
 from ringlog.client.protocol.transactions import BLOCKED_HINT

@@ -11,10 +11,10 @@ from functools import partial
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
-from ringlog.broker.health.wording import some_partitions
 from ringlog.broker.peers.gossip import CONNECT_MS
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.slots import ReplicaSlot
+from ringlog.broker.wording import some_partitions
 from ringlog.client.network.requests import AtBroker, Response
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.messages import (

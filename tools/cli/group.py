@@ -258,9 +258,7 @@ def reset(
             confirm(f"Reset group {group_id}?", lambda: [cluster, *lines])
         moved = move(target, dry_run=dry_run)
     print_table(
-        ("partition", "current offset", "new offset")
-        if dry_run
-        else ("partition", "old offset", "new offset"),
+        ("partition", "current offset" if dry_run else "old offset", "new offset"),
         [(number, old.get(number, "-"), offset) for number, offset in sorted(moved.items())],
     )
     if dry_run:

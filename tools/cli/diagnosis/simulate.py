@@ -93,26 +93,18 @@ def command(  # noqa: PLR0913  one argument for each option
 
     Example: ringlog simulate --seed 7 --steps 20000 --twice
     """
-    if tiered and (transactions or scale):
-        raise click.UsageError("--tiered cannot be combined with --transactions or --scale")
-    if overload and (tiered or transactions or scale or is_shrunk or without):
-        others = "--tiered, --transactions, --scale, --shrink or --without"
-        raise click.UsageError(f"--overload cannot be combined with {others}")
-    if retention and (tiered or transactions or overload or scale):
-        others = "--tiered, --transactions, --overload or --scale"
-        raise click.UsageError(f"--retention cannot be combined with {others}")
+    kinds = {
+        "transactions": transactions,
+        "tiered": tiered,
+        "overload": overload,
+        "retention": retention,
+    }
+    _check_combination(**kinds, scale=scale, shrink=is_shrunk, without=without)
     if scale:
         return _measure(scale, seed)
     events, failed, started_s = 0, 0, time.process_time()
     progress = _progress_printer(seed, count, steps, is_silent=quiet or trace)
-    run = partial(
-        run_seed,
-        progress=progress,
-        transactions=transactions,
-        tiered=tiered,
-        overload=overload,
-        retention=retention,
-    )
+    run = partial(run_seed, progress=progress, **kinds)
     for number in range(seed, seed + count):
         result = run(number, steps, without, print if trace else None)
         events += result.events
@@ -133,6 +125,18 @@ def command(  # noqa: PLR0913  one argument for each option
         f"events per CPU second, {failed} failed"
     )
     return Exit.FAILED if failed else Exit.DONE
+
+
+def _check_combination(**options: object) -> None:
+    if options["tiered"] and (options["transactions"] or options["scale"]):
+        raise click.UsageError("--tiered cannot be combined with --transactions or --scale")
+    for name, others in (
+        ("overload", ["tiered", "transactions", "scale", "shrink", "without"]),
+        ("retention", ["tiered", "transactions", "overload", "scale"]),
+    ):
+        if options[name] and any(options[other] for other in others):
+            listed = ", ".join(f"--{other}" for other in others[:-1])
+            raise click.UsageError(f"--{name} cannot be combined with {listed} or --{others[-1]}")
 
 
 def _progress_printer(

@@ -270,16 +270,14 @@ def command(  # noqa: PLR0913  one parameter per option
     _reject_together(peek=peek, from_beginning=span.from_beginning)
     check_output(group_id, ack=ack, peek=peek)
     write = _writer(form, template, delimiter, key_separator if print_key else None)
-    if null_marker is not None:
-        _reject_together(null_marker=null_marker, format=form == "json")
-        write = with_null_marker(write, null_marker)
-    if schema_registry is not None:
-        write = with_schemas(write, schema_registry)
-    if group_id is not None and peek:
+    write = _extended(write, form, null_marker, schema_registry)
+    if group_id is None:
+        _read_without_group(topics, span, write, max_records, bootstrap_servers, {})
+    elif peek:
         starts = committed_offsets(topics, group_id, bootstrap_servers)
         span = dataclasses.replace(span, from_beginning=True)
         _read_without_group(topics, span, write, max_records, bootstrap_servers, starts, group_id)
-    elif group_id is not None:
+    else:
         read_as_member(
             topics,
             group_id,
@@ -290,9 +288,17 @@ def command(  # noqa: PLR0913  one parameter per option
             until_end=span.until_end,
             on_lost=span.on_lost,
         )
-    else:
-        _read_without_group(topics, span, write, max_records, bootstrap_servers, {})
     return Exit.DONE
+
+
+def _extended(
+    write: Callable[[Record], bytes], form: str, null_marker: str | None, registry: str | None
+) -> Callable[[Record], bytes]:
+    """Make a writer mark null values and decode Avro, if the options ask for that."""
+    if null_marker is not None:
+        _reject_together(null_marker=null_marker, format=form == "json")
+        write = with_null_marker(write, null_marker)
+    return write if registry is None else with_schemas(write, registry)
 
 
 def _reject_together(**options: object) -> None:

@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 
@@ -86,12 +87,8 @@ def read_as_member(
     """Join the group, then write and acknowledge records until `max_records` or the end."""
     _create_dead_letter_topics(topics, bootstrap_servers)
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
-        found = [
-            _checked_topic(
-                admin, group_id, topic, from_beginning=from_beginning, until_end=until_end
-            )
-            for topic in topics
-        ]
+        check = partial(_checked_topic, from_beginning=from_beginning, until_end=until_end)
+        found = [check(admin, group_id, topic) for topic in topics]
         reads_dead_letters = any(owner_of(topic).kind is DEAD_LETTERS for topic in found)
         ends = {topic.name: _end_offsets(topic, bootstrap_servers) for topic in found if until_end}
 
