@@ -16,14 +16,12 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ringlog.client.consumer.handlers.batch_scheduler import IDEMPOTENT_MARK
-from ringlog.client.consumer.handlers.retries_in_place import next_attempt
 from ringlog.client.consumer.handlers.scheduler import handling
 from ringlog.client.decisions import BadRecords
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, UnusableSetUp
 from ringlog.client.group.acks.in_flight_blocks import FAILED, Block, Span
 from ringlog.client.group.acks.output_queue import OVERHEAD_BYTES, Call, Row
 from ringlog.client.group.batches import Batches, is_unchanged
-from ringlog.client.group.failure_reasons import Reason
 from ringlog.client.producer.serializers import (
     Headers,
     HeadersLike,
@@ -188,8 +186,7 @@ class OutputStage:
         """Create the writer without starting it. Raises InvalidArgument."""
         check_output_handler(handler)
         self.topic = existing_topic(topic)
-        self._nack = consumer.nack
-        self._poller = consumer._poller  # noqa: SLF001 the same package
+        self.nack = consumer.nack
         self.reject = consumer.reject
         self._handler = handler
         self._awaits = consumer._awaits  # noqa: SLF001 the same package
@@ -205,7 +202,6 @@ class OutputStage:
         with self._group.changed:
             self._group.core.outputs = self._queue
             self._in_flight.refuse_acks(is_refused=True)
-            self._in_flight.keep_stored(is_kept=self._poller.deserializes)  # for `next_attempt`
         self.writer.thread.start()
 
     @property
@@ -227,7 +223,6 @@ class OutputStage:
                 self._queue.give_up("the run ended before the output was stored")
             self._group.core.outputs = None
             self._in_flight.refuse_acks(is_refused=False)
-            self._in_flight.keep_stored(is_kept=False)
         self._group.wake()
         if self.writer.thread.ident is None:
             self.writer.close()
@@ -284,24 +279,6 @@ class OutputStage:
         turn.output = None
         self._queue.add(*finished)
         return True
-
-    def nack(self, record: Record, delay_ms: int | None = None, /, reason: Reason = "") -> bool:
-        """Fail a record, or have the worker call the handler again at once."""
-        turn = handling.get()
-        if turn is not None and turn.raised_for is record and not self._is_cancelling():
-            turn.again = next_attempt(self._group, self._poller, record, reason)
-            if turn.again is not None:
-                turn.note_failure(has_given_up=False)
-                return True
-        return self._nack(record, delay_ms, reason)
-
-    def _is_cancelling(self) -> bool:
-        """Return True if the worker is a task that will leave the rest of its job undone."""
-        if not self._awaits:
-            return False
-        import asyncio  # the blocking clients do not load it
-
-        return (task := asyncio.current_task()) is not None and task.cancelling() > 0
 
     # -- `run_batches` -----------------------------------------------------------------------
 

@@ -6,7 +6,10 @@ retry without a delay anyway (see `client.group.redelivery.futility`), the worke
 makes the next attempt itself. Only the last failure is reported, with its attempt.
 
 If the member dies in between, the coordinator does not know of those attempts, and the record gets
-them again. Runs with `output` do this, because their failed calls have sent nothing.
+them again.
+
+A run whose acks wait for its sends does not do this. There an older record of the key can still
+fail, and only the coordinator's retry puts this one behind it.
 """
 
 from msgspec import structs
@@ -23,12 +26,16 @@ TIME_LIMIT_PARTS = 10
 _IMMUTABLE = frozenset({str, bytes, int, float, bool, type(None)})
 
 
-def next_attempt(group: Group, poller: Poller, record: Record, error: object) -> Record | None:
+def next_attempt(
+    group: Group, poller: Poller, record: Record, error: object, *, awaits: bool
+) -> Record | None:
     """Return the record for the worker's next call, or None if the failure must be reported."""
     core = group.core
     cause, response = diagnose(error, core.failures.policy.pause_on)
     settings = core.member.group_settings
     if cause is not Cause.BAD_DATA or is_last_attempt(record, settings):
+        return None
+    if core.held_acks.is_used or (awaits and _is_cancelling()):
         return None
     call = FailedCall([record], Source.HANDLER, cause, "", response=response)
     # The handler may have changed the key or the value. Only the polling thread may run the
@@ -44,6 +51,8 @@ def next_attempt(group: Group, poller: Poller, record: Record, error: object) ->
             return None
         if not core.is_retry_futile(call, is_last=False):
             return None
+        if must_decode:
+            core.in_flight.keep_stored(is_kept=True)  # from the next records on
         stored = core.in_flight.stored_record(record)
         block, _ = found
         key_queues = core.partitions[block.partition].redeliveries.key_queues
@@ -55,3 +64,10 @@ def next_attempt(group: Group, poller: Poller, record: Record, error: object) ->
     key_queues.retries_in_place = True
     block.retried[record.offset] = record.attempt + 1
     return structs.replace(fresh[0], attempt=record.attempt + 1)
+
+
+def _is_cancelling() -> bool:
+    """Return True if the worker is a task that will leave the rest of its job undone."""
+    import asyncio  # the blocking clients do not load it
+
+    return (task := asyncio.current_task()) is not None and task.cancelling() > 0

@@ -116,3 +116,33 @@ def test_failures_do_not_download_the_backlog_again(broker):
         consumer.run(book, until_end=True)
         assert consumer.metrics().records_fetched < 5 * count
     assert done == list(range(count))
+
+
+@pytest.mark.parametrize("forwards", [False, True])
+def test_run_repeats_a_futile_call_itself_unless_its_acks_wait_for_sends(broker, forwards):
+    make_topic(broker.address, TOPIC)
+    make_topic(broker.address, "copies")
+    bad = range(5, 2400, 12)
+    calls = []
+
+    def handler(record):
+        number = record.value.pop("number")  # so each attempt needs a fresh value
+        calls.append((number, record.attempt))
+        if number in bad:
+            raise ValueError
+        if forwards:
+            producer.send("copies", number)
+
+    settings = {"max_attempts": 2, "retry_backoff_ms": 500, "retry_backoff_max_ms": 500}
+    with BatchProducer(broker.address, value_serializer="json") as producer:
+        for number in range(2400):
+            producer.send(TOPIC, {"number": number}, key=number % 23)
+        producer.flush()
+        with member(broker.address, value_deserializer="json", **settings) as consumer:
+            consumer.run(handler, until_end=True)
+    assert sorted(calls) == sorted([(one, 1) for one in range(2400)] + [(one, 2) for one in bad])
+    for key in range(23):
+        of_key = [call for call in calls if call[0] % 23 == key]
+        assert of_key == sorted(of_key)
+    in_place = [one for one in bad if calls.index((one, 2)) == calls.index((one, 1)) + 1]
+    assert (len(in_place) > len(bad) // 2) == (not forwards)
