@@ -3,7 +3,7 @@
 import sys
 import time
 from collections.abc import Callable
-from functools import partial
+from typing import Any
 
 import click
 
@@ -93,7 +93,7 @@ def command(  # noqa: PLR0913  one argument for each option
 
     Example: ringlog simulate --seed 7 --steps 20000 --twice
     """
-    kinds = {
+    kinds: dict[str, Any] = {
         "transactions": transactions,
         "tiered": tiered,
         "overload": overload,
@@ -104,12 +104,13 @@ def command(  # noqa: PLR0913  one argument for each option
         return _measure(scale, seed)
     events, failed, started_s = 0, 0, time.process_time()
     progress = _progress_printer(seed, count, steps, is_silent=quiet or trace)
-    run = partial(run_seed, progress=progress, **kinds)
     for number in range(seed, seed + count):
-        result = run(number, steps, without, print if trace else None)
+        result = run_seed(
+            number, steps, without, print if trace else None, progress=progress, **kinds
+        )
         events += result.events
         if twice and not result.failure:
-            again = run(number, steps, without)
+            again = run_seed(number, steps, without, progress=progress, **kinds)
             events += again.events
             if again.crc != result.crc or again.events != result.events:
                 failed += 1
