@@ -44,7 +44,7 @@ def test_every_partition_gets_three_replicas_again_and_no_record_is_lost(tmp_pat
         main(["cluster", "status", "-b", cluster.address])
         assert "balancer (heal): paused" in capfd.readouterr().out
         with console_for(cluster.address) as url, Browser(url) as browser:
-            browser.wait_for("/", "Balancer: heal Paused")
+            browser.wait_for("/", "Balancer: heal paused")
 
 
 def test_topics_that_named_no_factor_grow_to_three_replicas_as_brokers_join(tmp_path):

@@ -21,6 +21,7 @@ def transcript(piped, address, commands):
         code, out, err = piped(*line.split(), "-b", address)
         text += f"$ {line}\n{out}--- standard error\n{err}--- exit code {code}\n"
     text = text.replace(f" -b {address}", "")  # a suggested command has gained its options
+    text = text.replace(', "gaps": []', "")  # a new field, which scripts can ignore
     for pattern, fixed in VARYING.items():
         text = re.sub(pattern, fixed, text)
     return text

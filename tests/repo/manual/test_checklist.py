@@ -254,11 +254,13 @@ def test_a_bug_pauses_a_service_until_it_is_fixed(service, local, form):
     until(lambda: sorted(shipped(fixed)) == ITEMS, lambda: fixed.log)
 
 
-def test_a_changed_format_shows_in_the_dead_letters_and_not_in_the_exit_code(python):
+def test_a_changed_format_shows_in_the_dead_letters_and_in_the_exit_code(python):
     with LocalBroker(metrics_listen=f"{HOST}:0") as broker:
         broker.create_topic("labels")
         broker.produce("parcels", *(f"<item>{item}</item>" for item in ITEMS))
-        assert python(broker, "-c", program("guides/groups", "# print_labels.py")).exit_code() == 0
+        job = python(broker, "-c", program("guides/groups", "# print_labels.py"))
+        assert job.exit_code() == 1
+        assert "TooManyDeadLetters: 10 of 10" in job.log
         assert broker.records("labels") == []
         address = metrics_address(broker)
         scrape_when(address, "dead_letters_pending", len(ITEMS), group="labels", topic="parcels")
