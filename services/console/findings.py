@@ -1,8 +1,9 @@
 """Problems in words, and the rules that tell why a group does not advance."""
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Literal, NamedTuple
 
+from ringlog.client.errors import some_of
 from ringlog.client.group_info import GroupInfo, GroupProgress
 
 Level = Literal["bad", "warn", "ok"]
@@ -37,18 +38,24 @@ def waiting_partitions(group: GroupInfo) -> list[GroupProgress]:
 
 
 def diagnose(
-    group: GroupInfo, waited_s: Mapping[tuple[str, int], float]
+    group: GroupInfo, waited_s: Mapping[tuple[str, int], float], working: Collection[str] = ()
 ) -> tuple[str, list[Finding]]:
     """Return a group's state in a word or two, and its problems, the severe ones first.
 
     `waited_s` says for how long each of `waiting_partitions` has kept its committed offset.
+    `working` has the owners that have finished a record within `STALLED_AFTER_S`.
     """
     name = group.group_id
-    stalls = [
-        stall
-        for row in waiting_partitions(group)
-        if (stall := _stall(group, row, waited_s.get((row.topic, row.partition), 0)))
-    ]
+    stalls, queued = list[Finding](), list[GroupProgress]()
+    for row in waiting_partitions(group):
+        if stall := _stall(group, row, waited_s.get((row.topic, row.partition), 0)):
+            # A slow consumer takes its partitions in long turns. A partition in which a record has
+            # failed, or a later one has been finished, has had its turn.
+            is_untouched = not row.unsettled and not row.retrying
+            if group.health == "ok" and is_untouched and row.owner in working:
+                queued.append(row)
+            else:
+                stalls.append(stall)
     if group.health != "ok":
         text = f"Group {name} is {group.health}: {group.why}"
         if group.health == "stuck":
@@ -59,7 +66,18 @@ def diagnose(
         text = f"Group {name} has no consumers and is {plural(group.lag, 'record')} behind"
         hint = "Start a consumer, or delete the group if it is no longer used."
         return "no consumers", [Finding("warn", text, hint, group_id=name)] if group.lag else []
-    return "stalled" if stalls else "consuming", stalls
+    notes = [_waiting_for_turn(name, queued)] if queued else []
+    return "stalled" if stalls else "consuming", [*stalls, *notes]
+
+
+def _waiting_for_turn(group_id: str, rows: list[GroupProgress]) -> Finding:
+    names = some_of([f"{row.topic}-{row.partition}" for row in rows])
+    text = (
+        f"Group {group_id} is busy with other partitions, and has finished no record of {names} "
+        f"for over {STALLED_AFTER_S} s"
+    )
+    hint = "Add consumers to catch up sooner. If handlers run in parallel, check that none hangs."
+    return Finding("warn", text, hint, group_id=group_id)
 
 
 def _stall(group: GroupInfo, row: GroupProgress, waited_s: float) -> Finding | None:

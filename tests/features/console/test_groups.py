@@ -5,7 +5,9 @@ import pytest
 from ringlog.client import BatchProducer, Consumer, TooManyDeadLetters
 from ringlog.services.console import dead_letters
 from tests.fixtures import deleted_records, gaps
-from tests.fixtures.console import MARKUP, fail_records
+from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.console import MARKUP, console_for, fail_records
+from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
 
 FAILURES = {b"one": "card declined", b"two": "card declined", b"three": "", b"four": "a\nb"}
@@ -222,7 +224,8 @@ def test_the_oldest_unfinished_record_is_the_next_one_that_exists(broker, browse
     gaps.create(broker.address, [["a", "a", "a", "b"]])
     admin.reset_group("prices", "t", "earliest", create=True)
     gaps.compact(broker.address)
-    assert "offset 2" in browser.open("/groups/prices").follow("Oldest unfinished record").text
+    link = "Oldest unfinished record"  # a sample from the middle of a reset lacks it
+    assert "offset 2" in browser.wait_for("/groups/prices", link).follow(link).text
 
     with BatchProducer(broker.address, transactional_id="a") as producer:
         for value in ("first", "second"):
@@ -231,8 +234,19 @@ def test_the_oldest_unfinished_record_is_the_next_one_that_exists(broker, browse
     until(lambda: admin.describe_topic("orders").partitions[0].high_watermark == 4)
     for marker, text in [(1, "second"), (3, "No records found")]:
         admin.reset_group(f"at-{marker}", "orders", {0: marker}, create=True)
-        page = browser.open(f"/groups/at-{marker}").follow("Oldest unfinished record")
+        page = browser.wait_for(f"/groups/at-{marker}", link).follow(link)
         assert (page.status, text in page.text) == (200, True)
+
+
+def test_the_oldest_unfinished_record_can_be_before_an_offset_gap(tmp_path, browser_for):
+    with Pair(tmp_path) as pair:
+        make_topic(pair.first.address, "t", 10)
+        pair.copy("t")
+        pair.lose_first()
+        fill(pair.second.address, "t", 2)
+        pair.second.admin.reset_group("g", "t", {0: 4}, create=True)
+        with console_for(pair.second.address) as url, browser_for(url) as browser:
+            assert "offset 4 " in browser.open("/groups/g").follow("Oldest unfinished record").text
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,9 @@ from ringlog.registry.placement.ring import broker_ring
 from ringlog.services.console.charts import ring_shares
 from ringlog.services.console.overview import Monitor
 from ringlog.tools.cli import main
+from tests.fixtures.clients import fill, make_topic, read
 from tests.fixtures.console import blocked_partition, fail_records, hung_beside_idle_groups
+from tests.fixtures.mirror import Pair
 from tests.fixtures.processes import command, environment
 from tests.fixtures.waiting import until
 
@@ -49,6 +51,61 @@ def test_rates_lag_and_stalls_follow_the_offsets(broker, admin):
         assert overview.history[-1][1:] == (0, 0.5, 29)
         assert overview.findings == []
         assert len(after(3600).history) == 1
+
+
+def test_a_partition_that_waits_its_turn_at_a_slow_consumer_is_not_stalled(broker, admin):
+    now = [1000.0]
+    monitor = Monitor(admin, lambda: now[0])
+
+    def after(seconds):
+        now[0] += seconds
+        monitor.refresh()
+        return monitor.latest()
+
+    def row(number):
+        return admin.describe_group("billing").partitions[number]
+
+    with BatchProducer(broker.address) as producer:
+        for number in range(10):
+            producer.send("orders", b"x", partition=number % 2)
+    with Consumer("orders", group_id="billing", bootstrap_servers=broker.address) as consumer:
+        records = {(one.partition, one.offset): one for one in read(consumer, 10)}
+        until(lambda: row(0).committed == row(1).committed == 0)
+        after(0)
+        consumer.ack(records[0, 0])
+        until(lambda: row(0).committed == 1)
+        overview = after(70)
+        assert (overview.health.text, overview.groups["billing"].state) == ("Healthy", "consuming")
+        (note,) = overview.notes
+        assert "orders-1" in note.text
+
+        assert [one.label for one in after(70).notes] == ["stalled"] * 2  # the consumer hangs
+
+        consumer.ack(records[0, 1])
+        consumer.ack(records[1, 1])  # leaves out offset 0
+        until(lambda: row(0).committed == 2 and row(1).unsettled)
+        (stall,) = after(2).notes
+        assert "stalled at offset 0 of orders-1" in stall.text
+
+
+def test_an_offset_gap_is_no_throughput(tmp_path):
+    now = [1000.0]
+    with Pair(tmp_path) as pair:
+        make_topic(pair.first.address, "t", 10)
+        pair.copy("t")
+        site = pair.second
+        monitor = Monitor(site.admin, lambda: now[0])
+        monitor.refresh()
+        pair.lose_first()
+        site.admin.reset_group("g", "t", "earliest", create=True)
+        fill(site.address, "t", 4)
+        now[0] += 1
+        monitor.refresh()
+        assert monitor.latest().history[-1][1:] == (4, 0, 14)
+        site.admin.reset_group("g", "t", "latest")
+        now[0] += 1
+        monitor.refresh()
+        assert monitor.latest().history[-1][1:] == (0, 14, 0)
 
 
 def test_ring_shares_match_where_keys_land(admin):
