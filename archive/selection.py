@@ -215,7 +215,8 @@ class Selection:
         if any(one.is_of_standby for one in self.checkpoints()):
             yield (
                 "a mirror's standby wrote this backup, so it lacks what the mirror had not copied, "
-                "and may hold part of a transaction"
+                "and may hold part of a transaction; a standby cannot tell whether producers use "
+                "transactions, so back up the primary if they do"
             )
         for one in self.checkpoints():
             if one.problems:
