@@ -16,6 +16,7 @@ See KIP-207 (OFFSET_NOT_AVAILABLE), section 8 of the Raft paper and section 6.4 
 """
 
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
@@ -43,6 +44,7 @@ from ringlog.client.protocol.messages import (
     ListOffsetsResponse,
     ListOffsetsResult,
 )
+from ringlog.client.protocol.offset_gaps import Gaps, count_records
 from ringlog.storage.errors import StorageError
 from ringlog.storage.log.late_records import LateSearch
 from ringlog.storage.log.partition_log import PartitionLog
@@ -65,8 +67,14 @@ class ListOffsetsHandler:
     """Handles ListOffsets requests."""
 
     def __init__(
-        self, shell: Runtime, leaders: Leaders, fair_queue: FairQueue, history: HistorySearches
+        self,
+        shell: Runtime,
+        leaders: Leaders,
+        fair_queue: FairQueue,
+        history: HistorySearches,
+        gaps: Callable[[str, int], Gaps],
     ) -> None:
+        self._gaps = gaps
         self._history = history
         self._runtime = shell
         self._leaders = leaders
@@ -96,7 +104,9 @@ class ListOffsetsHandler:
                 state = partition.log.compaction
                 offset = state.horizon if target.timestamp_ms == HORIZON else state.target
                 response.put(index, ListOffsetsResult(offset, NO_TIMESTAMP))
-            elif target.timestamp_ms == DELETED_TIME and (known := _known_deleted_time(partition)):
+            elif target.timestamp_ms == DELETED_TIME and (
+                known := _known_deleted_time(partition, self._gaps(target.topic, target.partition))
+            ):
                 response.put(index, known)
             elif target.timestamp_ms == LATEST:
                 latest.setdefault(partition, []).append(index)
@@ -364,15 +374,16 @@ def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     return lookup, ListOffsetsResult(*found)
 
 
-def _known_deleted_time(partition: Partition) -> ListOffsetsResult | None:
+def _known_deleted_time(partition: Partition, gaps: Gaps) -> ListOffsetsResult | None:
     """Return the result for DELETED_TIME, unless records have to be read for it."""
     log, history = partition.log, partition.settings.history
-    if partition.first_offset == 0:
+    if not count_records(gaps, 0, partition.first_offset):  # an offset gap never had records
         return ListOffsetsResult(-1, NO_TIMESTAMP)
     if history is not None and partition.first_offset < log.log_start:
         deleted_ms = history.row(partition.key.partition).deleted_ms
     else:
-        deleted_ms = log.deleted_ms if log.base.offset == log.log_start else NO_TIMESTAMP
+        has_front = count_records(gaps, log.base.offset, log.log_start) > 0
+        deleted_ms = NO_TIMESTAMP if has_front else log.deleted_ms
     return None if deleted_ms < 0 else ListOffsetsResult(deleted_ms, NO_TIMESTAMP)
 
 

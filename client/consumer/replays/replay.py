@@ -48,6 +48,7 @@ from ringlog.client.fetch.requests import COMMITTED_END, LOG_END
 from ringlog.client.network.operations import Operation
 from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.protocol.messages import EARLIEST
+from ringlog.client.protocol.offset_gaps import count_records
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import existing_topic
 from ringlog.client.runtime.config import check_number
@@ -286,12 +287,13 @@ class Replay:
                 f"the replay is making no progress: {why}", hint="retry the replay"
             )
         if self.on_progress is not None:
-            total = self._offsets_after(self._starts)
-            self.on_progress(total - self._offsets_after(reader._positions.known()), total)
+            total = self._offsets_after(reader, self._starts)
+            self.on_progress(total - self._offsets_after(reader, reader._positions.known()), total)
         return records
 
-    def _offsets_after(self, positions: Mapping[TopicPartition, int]) -> int:
-        return sum(max(0, self._ends[one] - offset) for one, offset in positions.items())
+    def _offsets_after(self, reader: ConsumerCore, positions: Mapping[TopicPartition, int]) -> int:
+        gaps = reader._client.network.metadata.gaps
+        return sum(count_records(gaps(*one), at, self._ends[one]) for one, at in positions.items())
 
     def _pause_ended(self, reader: ConsumerCore, *, may_extend: bool) -> Operation[bool]:
         """Pause the partitions that have reached their end. Return True if any has passed it."""

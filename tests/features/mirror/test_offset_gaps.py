@@ -1,10 +1,13 @@
 """A forced promotion leaves a gap, so that no new record gets the offset of an uncopied record."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
-from ringlog.client import Consumer, errors
+from ringlog.client import BatchProducer, Consumer, errors
 from ringlog.client.protocol.offset_gaps import MIN_GAP
 from ringlog.services.mirror import promotion
+from ringlog.tools.cli import main
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
@@ -54,6 +57,14 @@ def test_a_stored_offset_skips_no_new_record_and_lag_leaves_the_gap_out(pair):
     assert gaps_of(pair.first) == ((10, new[0]),)
 
 
+def test_the_progress_of_an_export_leaves_the_gap_out(pair, tmp_path, monkeypatch, capsys):
+    pair.lose_first()
+    fill(pair.second.address, "t", 8)
+    monkeypatch.setattr("ringlog.tools.cli.records.export.PROGRESS_LINE_S", 0)
+    assert main(["export", "t", str(tmp_path / "t.jsonl"), "--raw", "-b", pair.second.address]) == 0
+    assert " of 18 offsets" in capsys.readouterr().err
+
+
 def test_an_interrupted_promotion_leaves_one_gap(pair, monkeypatch):
     write_gaps = promotion.write_gaps
 
@@ -75,6 +86,24 @@ def test_a_partition_that_takes_no_gap_is_named_and_counted_whole(pair, monkeypa
     assert "may reuse the offsets of uncopied records in t-0" in caplog.text.replace("'", "")
     fill(pair.second.address, "t", 8)
     assert pair.second.admin.describe_group("done").lag == 8
+
+
+@pytest.mark.parametrize("deleted", [0, 5])
+def test_a_deleted_gap_leaves_a_time_range_complete(tmp_path, deleted):
+    since = datetime.now(UTC) - timedelta(hours=1)
+    with Pair(tmp_path) as pair:
+        make_topic(pair.first.address, "t", 0)
+        with BatchProducer(pair.first.address) as producer:
+            for _ in range(deleted):
+                producer.send("t", b"old", timestamp_ms=int(since.timestamp() * 1000) - 1000)
+        pair.first.admin.delete_records("t", 0, -1)
+        pair.copy("t")
+        pair.lose_first()
+        site = pair.second
+        fill(site.address, "t", 2)
+        site.admin.delete_records("t", 0, gaps_of(site)[0][1])
+        with Consumer(bootstrap_servers=site.address) as consumer:
+            assert len(list(consumer.replay("t", since))) == 2
 
 
 @pytest.mark.parametrize("group_id", ["done", "behind"])
