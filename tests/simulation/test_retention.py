@@ -16,6 +16,7 @@ MUTANTS = {
         HOLDS,
         "if len(bodies) < GROUP_PARTITIONS:",
         "if False:",
+        seed=2,
     ): "RT1",
     Mutant(
         "the fastest coordinator decides",
@@ -45,7 +46,7 @@ def run_or_fail(seed, steps=STEPS):
     return result
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", [1, 2])
 def test_invariants_hold(seed):
     assert run_or_fail(seed).counts["deleted under faults"]
 

@@ -16,6 +16,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from ringlog.broker.config.topic import SETTINGS
+from ringlog.broker.groups import retention_holds
 from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT
@@ -33,6 +34,8 @@ TOPIC = "t0"
 SLOW = "slow"
 ABANDONED = "abandoned"
 RETENTION_MS = 2_000
+ANSWER_TIMEOUT_MS = 700
+"""The real timeout outlasts every fault, so no leader would ever lack a coordinator's answer."""
 STEP_US = 700_000
 FILL_STEP_BYTES = RESERVE_BYTES // 4
 ESTIMATE_BYTES = 64 << 10
@@ -187,9 +190,11 @@ class RetentionWorld(ClusterWorld):
 
 @contextmanager
 def _short_default() -> Iterator[None]:
-    kept = SETTINGS["retention.ms"]
+    kept, timeout_ms = SETTINGS["retention.ms"], retention_holds.TIMEOUT_MS
+    retention_holds.TIMEOUT_MS = ANSWER_TIMEOUT_MS
     SETTINGS["retention.ms"] = dataclasses.replace(kept, default=str(RETENTION_MS))
     try:
         yield
     finally:
         SETTINGS["retention.ms"] = kept
+        retention_holds.TIMEOUT_MS = timeout_ms
