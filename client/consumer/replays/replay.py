@@ -42,7 +42,7 @@ from ringlog.client.fetch.deserializing import (
     is_built_in,
     with_parsed_values,
 )
-from ringlog.client.fetch.gaps import Lost, lost_text
+from ringlog.client.fetch.gaps import Lost, accept_gaps, lost_text
 from ringlog.client.fetch.offsets import MAX_PARTITION
 from ringlog.client.fetch.requests import COMMITTED_END, LOG_END
 from ringlog.client.network.operations import Operation
@@ -62,7 +62,7 @@ RECORDS = 500
 RUN_RECORDS = 16_384
 SLICE_RECORDS = 64
 """So few parsed values stay in the processor's cache, and start no garbage collection."""
-_LOST_HINT = "to replay the other records, give the consumer an on_lost function"
+_LOST_HINT = "to replay the other records, pass require_complete=False"
 
 
 class Replay:
@@ -108,6 +108,7 @@ class Replay:
             include_redriven=include_redriven,
         )
         self._option = option
+        self._accepts_losses = require_complete is False
         self._complete_from_ms: int | None = None
         """The time from which no record may have been deleted."""
         if isinstance(self._start, int) and require_complete is not False:
@@ -147,7 +148,7 @@ class Replay:
         self._runs.clear()
         reader._poller.filter_by(self.filter, keeps_runs=keeps_runs or self._takes_runs)
         if reader._on_lost is None:
-            reader._poller.on_lost = self._raise_if_in_range
+            reader._poller.on_lost = self._report_if_in_range
         # Assign instead of subscribing, since a partition added later has no records in range.
         partitions = sorted(self._ends or (yield from reader._lookups.partitions_of([self.topic])))
         if not self._ends:
@@ -320,10 +321,13 @@ class Replay:
         end = self._end
         return partition.partition in end if isinstance(end, Mapping) else end is not None
 
-    def _raise_if_in_range(self, lost: Lost) -> None:
-        """Fail at records that were lost to damage, unless a poll has only read past the end."""
-        if lost.from_offset < self._ends[lost.partition]:
+    def _report_if_in_range(self, lost: Lost) -> None:
+        """Report records that were lost to damage, unless a poll has only read past the end."""
+        if lost.from_offset >= self._ends[lost.partition]:
+            return
+        if not self._accepts_losses:
             raise OffsetOutOfRange(lost_text(lost), hint=_LOST_HINT)
+        accept_gaps(lost)
 
     @contextmanager
     def _rewriting_hints(self, reader: ConsumerCore) -> Iterator[None]:

@@ -19,6 +19,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 GAP = 10**10
 """More than one batch, and more than one segment."""
+FAR_MS = 2**42
 
 
 def work_off(broker, group_id, mode="ordered"):
@@ -53,6 +54,9 @@ def test_every_reader_gets_all_new_records(site, mode):
         assert admin.describe_group("behind").lag == 5
         with Consumer(bootstrap_servers=target.address) as consumer:
             assert [one.offset for one in consumer.replay("t", start={0: 5})] == new
+            for bounds in ((), (0, FAR_MS)):
+                whole = consumer.replay("t", *bounds, require_complete=True)
+                assert [one.offset for one in whole] == [0, 1, 2, *new]
         assert work_off(target, "done", mode) == new
         assert work_off(target, "behind", mode) == [2, *new]
         assert work_off(target, "new", mode) == [1, 2, *new]

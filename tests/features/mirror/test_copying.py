@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 from msgspec import structs
 
-from ringlog.client import BatchProducer, errors
+from ringlog.client import BatchProducer, Consumer, errors
 from ringlog.client.network.requests import AtBroker
 from ringlog.client.protocol.mirror import (
     MIRROR_SETTINGS,
@@ -184,6 +184,11 @@ def test_offsets_are_kept_when_the_source_has_deleted_records(pair, caplog):
     offsets = [row[1] for row in second.records("orders", on_lost=lost.append)]
     assert offsets == [*range(40, 100), *range(150, 160)]
     assert [(one.from_offset, one.to_offset) for one in lost] == [(100, 150)]
+    with Consumer(bootstrap_servers=second.address) as consumer:
+        with pytest.raises(errors.OffsetOutOfRange, match=r"100 to 150.*require_complete=False"):
+            list(consumer.replay("orders"))
+        assert [one.offset for one in consumer.replay("orders", require_complete=False)] == offsets
+    assert "offsets 100 to 150 (exclusive) were deleted or lost" in caplog.text
     assert "orders-0: the source deleted offsets 100 to 149 before they were copied" in caplog.text
 
 

@@ -47,6 +47,10 @@ def test_a_stored_offset_skips_no_new_record_and_lag_leaves_the_gap_out(pair):
     assert len(new) == 8
     assert new[0] >= MIN_GAP
     assert pair.second.admin.describe_group("behind").lag == 14
+    with Consumer(bootstrap_servers=pair.second.address) as consumer:
+        for bounds in ((), (0, 2**42)):
+            whole = [one.offset for one in consumer.replay("t", *bounds, require_complete=True)]
+            assert whole == [*range(len(whole) - 8), *new]
 
     pair.first.start()
     with pair.mirror():
