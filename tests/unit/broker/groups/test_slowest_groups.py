@@ -10,6 +10,8 @@ from ringlog.broker.groups.state.commands import (
     GroupEmptied,
     GroupMade,
     OffsetCommitted,
+    Parked,
+    ParkingStarted,
     TopicNamed,
 )
 from ringlog.broker.groups.state.group import Groups
@@ -64,3 +66,13 @@ def test_routine_questions_visit_no_group(slow_offset):
         commit(groups, f"g{minute}", 10_000 + minute)
         commit(groups, "slow", slow_offset + minute)
         assert ask(groups, 100 + minute)[1] == 0
+
+
+def test_a_record_is_held_until_its_dead_letter_is_stored():
+    groups = Groups()
+    commit(groups, "g", 0)
+    groups.apply("g", ParkingStarted(UUID, 0, [3, 4], 1, "bad", "member", 0))
+    commit(groups, "g", 10)
+    assert ask(groups, 100)[0].finished_below == 3
+    groups.apply("g", Parked(UUID, 0, 3))
+    assert ask(groups, 100)[0].finished_below == 10
