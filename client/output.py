@@ -309,6 +309,10 @@ class OutputStage:
             for block, record in zip(blocks, records, strict=True)
             if block.marks[record.offset - block.base] != FAILED  # the handler has answered it
         ]
+        if rows and 0 < len(places) < len(records):
+            # Some outputs may be those of the failed records, whose retry or redrive would repeat
+            # them. This error splits the batch, and costs the other records no attempt.
+            raise ValueError("the handler has failed a record, so the batch's outputs are dropped")
         if places:
             call = (*places[0], rows, tuple(places[1:]))
             self._batch = [(call, size_bytes + OVERHEAD_BYTES * len(places))]

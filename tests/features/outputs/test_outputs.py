@@ -205,6 +205,22 @@ def test_batch_that_names_a_bad_record_sends_the_others_once(pipeline):
     assert sorted(pipeline.output()) == numbers_except(20, 7)
 
 
+@pytest.mark.parametrize("answer", ["nack", "reject"])
+def test_batch_sends_nothing_that_it_yielded_for_a_record_that_it_failed(pipeline, answer):
+    pipeline.fill(20)
+    consumer = pipeline.consumer()
+
+    def function(records):
+        for record in records:
+            yield record.value
+            if record.offset == 7:
+                getattr(consumer, answer)(record)
+
+    consumer.run_batches(function, until_end=True, output=pipeline.sink)
+    assert sorted(pipeline.output()) == numbers_except(20, 7)
+    until(lambda: [one[0] for one in pipeline.dead_letters()] == [7], pipeline.dead_letters)
+
+
 def test_record_that_the_handler_rejects_has_no_output(pipeline):
     pipeline.fill(5)
     consumer = pipeline.consumer()
