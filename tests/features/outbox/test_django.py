@@ -161,7 +161,7 @@ def manage(database_url, tmp_path):
 def test_project_passes_its_tests(manage):
     with manage("test", "shop_tests") as tests:
         assert tests.exit_code() == 0, tests.log
-    assert "Ran 9 tests" in tests.log
+    assert "Ran 10 tests" in tests.log
 
 
 SET_UPS = """
