@@ -221,6 +221,27 @@ def test_batch_sends_nothing_that_it_yielded_for_a_record_that_it_failed(pipelin
     until(lambda: [one[0] for one in pipeline.dead_letters()] == [7], pipeline.dead_letters)
 
 
+def test_queued_batch_that_loses_a_record_is_called_again(pipeline, monkeypatch):
+    pipeline.fill(20)
+    consumer = pipeline.consumer()
+    is_lost = threading.Event()
+    write_all = output_writer.OutputWriter._write_all
+    monkeypatch.setattr(
+        output_writer.OutputWriter, "_write_all", lambda self: is_lost.wait(60) and write_all(self)
+    )
+    earlier = []
+
+    def function(records):
+        if len(earlier) > 7 and not is_lost.is_set():
+            consumer.reject(earlier[7])
+            is_lost.set()
+        earlier.extend(records)
+        return (one.value for one in records)
+
+    consumer.run_batches(function, 10, until_end=True, output=pipeline.sink)
+    assert sorted(pipeline.output()) == numbers_except(20, 7)
+
+
 def test_record_that_the_handler_rejects_has_no_output(pipeline):
     pipeline.fill(5)
     consumer = pipeline.consumer()
