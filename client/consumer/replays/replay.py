@@ -107,8 +107,7 @@ class Replay:
             exact=exact,
             include_redriven=include_redriven,
         )
-        self._option = option
-        self._accepts_losses = require_complete is False
+        self._option, self._accepts_losses = option, require_complete is False
         self._complete_from_ms: int | None = None
         """The time from which no record may have been deleted."""
         if isinstance(self._start, int) and require_complete is not False:
