@@ -14,8 +14,9 @@ slowest group of the partitions with due records, and deletes as far as all grou
 import heapq
 import logging
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
+
+import msgspec
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
@@ -46,8 +47,7 @@ MAX_NAMED_GROUPS = 10
 _log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
-class Hold:
+class Hold(msgspec.Struct):
     """Why a partition keeps records that are due."""
 
     group_id: str

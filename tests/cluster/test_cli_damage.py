@@ -98,7 +98,7 @@ def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged
     broker.start()
     lines = ALL.splitlines(keepends=True)
     kept = b"".join(lines[: broker.offset] + lines[broker.end :])
-    assert broker.everything_in("bad") == kept
+    assert broker.everything_in("bad", "--allow-incomplete") == kept
     broker.output_of("produce", "bad", stdin=b"four\n")
     assert broker.everything_in("bad") == kept + b"four\n"
     assert broker.run("doctor").returncode == 0

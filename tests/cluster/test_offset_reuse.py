@@ -13,6 +13,7 @@ from ringlog.client import (
     Consumer,
     FencedMember,
     LogDiverged,
+    OffsetOutOfRange,
     Record,
     TopicPartition,
 )
@@ -120,7 +121,12 @@ def test_no_consumer_skips_records_at_reused_offsets(
         read(plain, new, acks=False)
         slow.commit()
         for group_id, consumer in {**groups, "idle": reader("idle"), "slow": slow}.items():
-            read(consumer, new, acks=True)
+            try:
+                read(consumer, new, acks=True)
+            except OffsetOutOfRange:
+                # The member has fetched beyond the end before its group was rewound.
+                assert KEPT + count < OLD_END
+                read(consumer, new, acks=True)
             (row,) = admin.describe_group(group_id).partitions
             assert row.rewound == (0 if consumer is slow else OLD_END - KEPT), group_id
 

@@ -75,4 +75,4 @@ def test_the_commands_show_whole_names_and_numbers(broker):
         # Only a single word, which the terminal wraps, may be wider than the screen.
         assert [one for one in shown.lines if cell_len(one) > 80 and len(one.split()) > 1] == []
     assert ["orders.billing.dlq", "orders", "billing", "3", "3"] in screen("dlq list").rows
-    assert screen("top --once --interval 0.5", columns=40).text.split().count("12,345") == 2
+    assert screen("top --once --interval 0.5", columns=40).text.split().count("12,345") == 3

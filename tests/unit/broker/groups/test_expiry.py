@@ -146,6 +146,8 @@ def test_the_group_that_was_idle_longest_makes_room(monkeypatch, caplog):
 def test_only_the_newest_groups_that_retention_has_overtaken_stay(monkeypatch):
     monkeypatch.setattr(expiry, "MAX_OVERTAKEN", 1)
     bench, _, _ = group_broker(1)
+    bench.send(m.ApiKey.ALTER_TOPIC, m.AlterTopicRequest(TOPIC, {"retention.ms": "7d"}, 10_000))
+    bench.settle()
     fill(bench, 10)
     caught_up, older, newer = NEIGHBOURS[:3]
     for group_id, offset in ((caught_up, 10), (older, 4), (newer, 4)):

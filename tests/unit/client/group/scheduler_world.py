@@ -48,6 +48,7 @@ class PrefetchedRecords:
             ),
             has_events=False,
             has_batch_handler=False,
+            outputs=None,
             held_acks=HeldAcks(),
             failures=SimpleNamespace(is_paused=False),
             review_busy_keys=lambda: None,
@@ -60,6 +61,7 @@ class PrefetchedRecords:
                 late_ms=lambda _record: None,
                 is_over=False,
                 request_step=lambda: None,
+                keep_stored=lambda **_how: None,
                 set_error_pending=lambda _record, **_how: None,
             ),
         )

@@ -58,9 +58,18 @@ class Admin:
         return FOUND
 
     def reset_group(
-        self, group_id: str, topic: str, to: object, *, force: bool, dry_run: bool, create: bool
+        self,
+        group_id: str,
+        topic: str,
+        to: object,
+        *,
+        force: bool,
+        dry_run: bool,
+        create: bool,
+        require_complete: bool,
     ) -> dict[int, int]:
         assert not create
+        assert require_complete
         self._call("look" if dry_run else "reset", group_id, topic, to, force)
         return {0: 7, 1: 8}
 
@@ -279,4 +288,4 @@ def test_durations_and_printed_times_are_accepted(admin):
     assert main(["group", "alter", "billing", "--config", "ack_timeout_ms=2x"]) == Exit.USAGE
     reset = ["group", "reset", "billing", "orders", "--to"]
     assert main([*reset, "2026-01-31 08:00:00 UTC"]) == Exit.DONE
-    assert datetime(2026, 1, 31, 8, tzinfo=UTC) in admin.calls[-1]
+    assert datetime(2026, 1, 31, 8, tzinfo=UTC).timestamp() * 1000 in admin.calls[-1]

@@ -12,6 +12,7 @@ import pytest
 
 from ringlog.client import Record
 from ringlog.client.errors import LeaderNotAvailable, RinglogError, UnknownGroup
+from ringlog.client.fetch.gaps import raise_lost
 from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.group_info import GroupInfo, GroupProgress
@@ -150,7 +151,14 @@ def test_unwritten_records_are_not_acked(
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(Gone()))
     with pytest.raises(BrokenPipeError):
         consume_group.read_as_member(
-            ["t"], "g", None, lambda _: b"x", max_records=2, from_beginning=False, until_end=False
+            ["t"],
+            "g",
+            None,
+            lambda _: b"x",
+            max_records=2,
+            from_beginning=False,
+            until_end=False,
+            on_lost=raise_lost,
         )
     sys.stdout.buffer.close()  # or Python 3.13 reports the failed flush when it collects the file
     assert world.acked == []
@@ -228,7 +236,14 @@ class Slow(Consumer):
             return (b"%d:%d" % (record.partition, record.offset)).ljust(1_000)
 
         consume_group.read_as_member(
-            ["t"], "g", None, line, max_records=count, from_beginning=False, until_end=False
+            ["t"],
+            "g",
+            None,
+            line,
+            max_records=count,
+            from_beginning=False,
+            until_end=False,
+            on_lost=raise_lost,
         )
 
 
