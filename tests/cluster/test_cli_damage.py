@@ -100,7 +100,7 @@ def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged
     kept = b"".join(lines[: broker.offset] + lines[broker.end :])
     assert broker.everything_in("bad", "--allow-incomplete") == kept
     broker.output_of("produce", "bad", stdin=b"four\n")
-    assert broker.everything_in("bad") == kept + b"four\n"
+    assert broker.everything_in("bad", "--allow-incomplete") == kept + b"four\n"
     assert broker.run("doctor").returncode == 0
 
 

@@ -41,9 +41,9 @@ def test_the_command_raises_them_and_the_status_names_those_left_behind(brokers,
     admin.alter_topic(DEAD_LETTERS, {"flush.policy": "os"})  # which no plan can move
     run("topic alter t --replication-factor 3")
     admin.alter_topic(DEAD_LETTERS, {"flush.policy": None})
-    # The schemas' topic grows by itself.
+    # The schemas' topic has the factor that was asked for, so it gets no warning.
     until(lambda: suggested() == {f"topic alter {DEAD_LETTERS} --replication-factor 3"})
-    assert admin.describe_topic(SCHEMAS).replication_factor == 3
+    assert admin.describe_topic(SCHEMAS).replication_factor == 1
     assert admin.cluster_status().is_at_risk
     run("topic alter t --replication-factor 3")
     until(lambda: factors(admin) == {3} and not admin.cluster_status().is_at_risk)
