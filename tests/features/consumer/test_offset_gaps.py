@@ -437,7 +437,7 @@ def test_queue_reader_passes_a_loss(tmp_path):
 def test_records_lost_to_damage_fail_a_replay_and_the_consume_command(ends_in_a_gap, capfd):
     with consumer_of(ends_in_a_gap, "t") as consumer:
         assert offsets(consumer.replay("t", end={0: END})) == KEPT
-        with pytest.raises(OffsetOutOfRange, match="on_lost"):
+        with pytest.raises(OffsetOutOfRange, match="require_complete=False"):
             list(consumer.replay("t"))
     assert main(["consume", "t", "-b", ends_in_a_gap, "--until-end"]) == 3
     assert "--allow-incomplete" in capfd.readouterr().err
