@@ -52,9 +52,9 @@ def copy_while_running(folder):
     assert not (folder / "running" / "data" / "journal").exists()
 
 
-def served(folder):
+def served(folder, **options):
     with InProcessBroker(folder) as broker, Consumer(bootstrap_servers=broker.address) as consumer:
-        return [record.value for record in consumer.replay("t")]
+        return [record.value for record in consumer.replay("t", **options)]
 
 
 @pytest.fixture(params=[ARCHIVE_0_4_0, ARCHIVE], ids=["0.4.0", "with end"])
@@ -108,7 +108,7 @@ def test_a_repair_loses_only_the_damaged_batch(data, lost, capsys):
     assert main(["log", "verify", str(data), "--repair", "--dry-run"]) == 6
     assert f"LOSES offsets {lost} to {lost + 1} (exclusive) of t-0" in capsys.readouterr().out
     assert main(["log", "verify", str(data), "--repair"]) == 0
-    assert served(data.parent) == VALUES[:lost] + VALUES[lost + 1 :]
+    assert served(data.parent, require_complete=False) == VALUES[:lost] + VALUES[lost + 1 :]
 
 
 @pytest.mark.parametrize("first_lost", [0, 1])
@@ -117,7 +117,7 @@ def test_a_repair_keeps_the_batches_between_damaged_ones(data, first_lost):
     for value in VALUES[first_lost::2]:  # these frames are neighbours on the disk
         journal.write_bytes(journal.read_bytes().replace(value, b"X" * 9))
     assert main(["log", "verify", str(data), "--repair"]) == 0
-    assert served(data.parent) == VALUES[1 - first_lost :: 2]
+    assert served(data.parent, require_complete=False) == VALUES[1 - first_lost :: 2]
 
 
 def test_a_repair_of_lost_marks_keeps_the_journaled_records(data):

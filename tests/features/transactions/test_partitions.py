@@ -145,7 +145,8 @@ def test_a_transaction_whose_marker_was_lost_is_hidden_and_reported(tmp_path, co
         headers = [header for _, header in iter_batches(read(client)[1])]
         assert [header.base_offset for header in headers if header.is_lost] == [2, 3]
         with Consumer(bootstrap_servers=broker.address) as consumer:
-            assert [record.value for record in consumer.replay("t")] == [b"first", b"last"]
+            rest = consumer.replay("t", require_complete=False)
+            assert [record.value for record in rest] == [b"first", b"last"]
 
 
 def test_damage_that_cannot_be_repaired_exposes_no_aborted_record():
