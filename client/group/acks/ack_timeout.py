@@ -110,12 +110,6 @@ class AckTimeouts:
         if self.is_applications and not self._skip_warning:
             log.warning(_CLOSED_WITHOUT_ACKS, group_id)
 
-    def raise_if_never_acks(self) -> None:
-        """Raise, once for each timeout, if the application evidently answers no record."""
-        if (error := self.never_acks) is not None:
-            self.never_acks = None
-            raise error
-
     def spare_current(
         self, current: tuple[Block, int] | None, now_ms: int, timeout_ms: int, longest_ms: int
     ) -> None:

@@ -69,7 +69,11 @@ def test_producer_faster_than_the_network_progresses_and_reports_true_outcomes(
     sent: list[Delivery] = []
     with slow_link(tmp_path, 1_000_000) as proxy:
         with BatchProducer(
-            proxy.address, buffer_memory=8 << 20, batch_bytes=1 << 18, delivery_timeout_ms=1_500
+            proxy.address,
+            buffer_memory=8 << 20,
+            batch_bytes=1 << 18,
+            delivery_timeout_ms=1_500,
+            raise_on_failure=False,
         ) as producer:
             while len(sent) < 500:
                 sent.append(producer.send(TOPIC, b"%50000d" % len(sent)))
@@ -89,7 +93,9 @@ def test_producer_faster_than_the_network_progresses_and_reports_true_outcomes(
 
 def test_part_of_an_oversized_burst_to_many_partitions_is_stored(tmp_path: Path) -> None:
     with slow_link(tmp_path, 1 << 24, partitions=40) as proxy:
-        with BatchProducer(proxy.address, delivery_timeout_ms=3_000) as producer:
+        with BatchProducer(
+            proxy.address, delivery_timeout_ms=3_000, raise_on_failure=False
+        ) as producer:
             producer.send(TOPIC, b"").result(TIMEOUT_S)
             proxy.pause()  # so that all records queue up, for the producer id or the network
             proxy.bytes_per_s = 1_000_000
