@@ -97,7 +97,8 @@ class World:
             header = damaged(rng, header)
         frames: list[memoryview] = []
         if self._key in {m.ApiKey.PRODUCE, m.ApiKey.MIRROR_APPEND}:
-            count = len(body[-1]) if rng.random() < 0.9 else rng.randrange(3)
+            rows = next(field for field in reversed(body) if isinstance(field, list))
+            count = len(rows) if rng.random() < 0.9 else rng.randrange(3)
             data = batch(b"v", at_ms=NOW_MS)
             frames = [memoryview(damaged(rng, data) if rng.random() < 0.2 else data)] * count
         self.dispatcher.on_message(PEER, header, frames)

@@ -281,7 +281,6 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/runtime/disk_probe.py": ("*", "times the disk on a dedicated thread"),
     "client/consumer/handlers/call_ends.py": ("asyncio concurrent", "waits for a returned future"),
     "client/group/acks/held_acks.py": ("threading", "workers and producers' threads share it"),
-    "client/consumer/handlers/retries_in_place.py": ("asyncio", "asks if its task is cancelled"),
     "client/producer/transactions/output_writer.py": ("threading", "commits on its own thread"),
     "client/runtime/handler_sends.py": ("asyncio", "a task waits for its call's deliveries"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),

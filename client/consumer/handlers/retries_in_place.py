@@ -26,22 +26,20 @@ TIME_LIMIT_PARTS = 10
 _IMMUTABLE = frozenset({str, bytes, int, float, bool, type(None)})
 
 
-def next_attempt(
-    group: Group, poller: Poller, record: Record, error: object, *, awaits: bool
-) -> Record | None:
+def next_attempt(group: Group, poller: Poller, record: Record, error: object) -> Record | None:
     """Return the record for the worker's next call, or None if the failure must be reported."""
     core = group.core
     cause, response = diagnose(error, core.failures.policy.pause_on)
     settings = core.member.group_settings
     if cause is not Cause.BAD_DATA or is_last_attempt(record, settings):
         return None
-    if core.held_acks.is_used or (awaits and _is_cancelling()):
-        return None
     call = FailedCall([record], Source.HANDLER, cause, "", response=response)
     # The handler may have changed the key or the value. Only the polling thread may run the
     # application's deserializer, because it is watched there.
     must_decode = poller.deserializes and not {type(record.key), type(record.value)} <= _IMMUTABLE
     if (must_decode and poller.runs_application_code) or not may_hurry(call, settings):
+        return None
+    if core.held_acks.is_used:
         return None
     with group.changed:
         since_ms = monotonic_ms() - core.max_processing_ms // TIME_LIMIT_PARTS
@@ -64,10 +62,3 @@ def next_attempt(
     key_queues.retries_in_place = True
     block.retried[record.offset] = record.attempt + 1
     return structs.replace(fresh[0], attempt=record.attempt + 1)
-
-
-def _is_cancelling() -> bool:
-    """Return True if the worker is a task that will leave the rest of its job undone."""
-    import asyncio  # the blocking clients do not load it
-
-    return (task := asyncio.current_task()) is not None and task.cancelling() > 0

@@ -60,7 +60,7 @@ def test_a_publisher_warns_once_of_each_ignored_setting(shop):
 
 
 @pytest.mark.parametrize("keys", [False, True])
-def test_a_setting_that_should_protect_tasks_needs_a_key_file(keys):
+def test_a_setting_that_should_protect_tasks_needs_a_key_file(keys, monkeypatch):
     def send(url="ringlog://{}", **settings):
         with Celery(broker=url.format(broker.address), set_as_current=False, **settings) as app:
             app.send_task("charge", retry=False)
@@ -72,7 +72,9 @@ def test_a_setting_that_should_protect_tasks_needs_a_key_file(keys):
         {"broker_transport_options": {"security_protocol": "SSL"}},
         {"broker_transport_options": {"credential": "shop.key"}},
     ]
-    with LocalBroker(keys=keys) as broker, Admin() as admin:
+    with LocalBroker(keys=keys) as broker, Admin() as admin, monkeypatch.context() as patch:
+        if keys:
+            patch.setenv("RINGLOG_CREDENTIALS", str(broker.credentials))
         for settings in protected:
             with nullcontext() if keys else pytest.raises(InvalidArgument, match="unprotected"):
                 send(**settings)

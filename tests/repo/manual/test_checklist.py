@@ -243,13 +243,16 @@ def test_a_service_waits_out_an_outage(service, local, form):
 
 
 @pytest.mark.parametrize("form", ["worker", pytest.param("run", marks=pytest.mark.long)])
-def test_a_bug_pauses_a_service_until_it_is_fixed(service, local, form):
+def test_a_bug_makes_dead_letters_that_the_fixed_service_gets_again(service, local, form):
     local.produce("parcels", *PARCELS)
     broken = service(local, form, prefix=HAVE_A_BUG)
-    broken.wait_for_log("has paused")
-    assert "NameError" in broken.log
-    broken.terminate()
-    assert broken.exit_code() == 0
+    with Admin(local.address) as admin:
+        broken.wait_for_log("will become a dead letter")
+        until(lambda: admin.count_dead_letters("parcels", "warehouse") == len(ITEMS))
+        assert "NameError" in broken.log
+        broken.terminate()
+        assert broken.exit_code() == 0
+        admin.redrive("parcels", "warehouse")
     fixed = service(local, "run")  # which can also continue a worker's group
     until(lambda: sorted(shipped(fixed)) == ITEMS, lambda: fixed.log)
 
@@ -275,6 +278,9 @@ def test_an_outage_beyond_the_retention_loses_records_and_says_so(service):
         until(lambda: broker.records("parcels") == [])
         admin.alter_topic("parcels", config={"retention.ms": "604800000"})
         broker.produce("parcels", {"item": "kept"})
+        failed = service(broker, "worker", "--until-end")
+        assert failed.exit_code() == 3
+        assert "deleted or lost before they were read" in failed.log
         worker = service(broker, "worker", "--until-end")
         assert worker.exit_code() == 0
         assert shipped(worker) == ["kept"]
