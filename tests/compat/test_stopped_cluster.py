@@ -19,6 +19,7 @@ from tests.compat.releases import (
 from tests.compat.releases import release as release
 from tests.fixtures.clusters import status_of, wait_for_brokers
 from tests.fixtures.waiting import until
+from tests.fixtures.zookeeper import zookeeper_client
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -40,6 +41,8 @@ def test_a_stopped_cluster_opens_whole(release, zookeeper, tmp_path):
         cluster.kill_broker(3)  # its journal is left to the new release
         cluster.stop_broker(2)
         cluster.stop_broker(1)
+        with zookeeper_client(zookeeper.hosts) as client:  # the killed broker still counts
+            until(lambda: client.get_children("/ringlog/brokers/ids") == [])
         for broker_id in code:
             code.install(broker_id, ROOT)
             cluster.start_broker(broker_id)
