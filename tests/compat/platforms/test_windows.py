@@ -32,7 +32,7 @@ def broker(windows):
 def test_the_programs_of_the_readme(windows, broker):
     readme = (ROOT / "README.md").read_text()
     programs = re.findall(r"^```python\n(.*?)^```", readme, re.MULTILINE | re.DOTALL)
-    greeting, ingest, process, replay = programs
+    greeting, ingest, process, _stages, replay = programs
     assert windows.run(greeting).strip() == "{'text': 'hello'}"
     windows.run(ingest)
     windows.run(process)
