@@ -168,9 +168,8 @@ class BrokerConfig:
     )
     kafka_fetch_by_topic_id: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
-        "Offer Kafka clients version 13 of Fetch, which names topics by id. A franz-go consumer "
-        "then stops with an error when its topic is deleted and recreated, instead of reading on "
-        "and perhaps skipping records. If false, version 12 is the newest that is offered.",
+        "Offer Kafka clients version 13 of Fetch, with which franz-go notices [a recreated "
+        "topic](kafka.md#recreated-topics).",
     )
     kafka_tls_certificate: str = setting(
         "",
@@ -215,9 +214,8 @@ class BrokerConfig:
     )
     require_keys: bool = setting(
         True,  # noqa: FBT003  the default of a boolean field
-        "Turn this off only to switch a running cluster to keys, or to drop keys from a broker "
-        "that has required them. The broker then listens without encryption or ACLs, and uses "
-        "`broker_key` only to connect to other brokers.",
+        "If false, the broker listens without encryption or ACLs. This is only for [switching to "
+        "keys](access-control.md#switching-a-running-cluster-to-keys), or dropping them.",
     )
     insecure: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
@@ -411,10 +409,8 @@ class BrokerConfig:
     )
     replica_copy_bytes_per_second: int = setting(
         32 * MIB,
-        "Maximum total rate at which this broker copies logs to new replicas. Applies "
-        "to reassignments (unless the plan sets its own rate), to brokers with a "
-        "replaced disk, and to replicas that are re-replicated after damage or on "
-        "request. A replica that is needed for a majority is not throttled.",
+        "Maximum total rate at which this broker copies logs to new or rebuilt replicas, unless "
+        "a plan sets its own. A replica that is needed for a majority is not throttled.",
         limits=(MIN_COPY_BYTES_PER_SECOND, 100 * GIB),
     )
 
@@ -563,14 +559,9 @@ class BrokerConfig:
     )
     disk_reserve_bytes: int = setting(
         512 * MIB,
-        "Free disk space to keep in reserve. With less free space, produce requests "
-        "fail with DISK_FULL, also on leaders that need this broker for a majority. "
-        "With less than half, this broker stops replicating records, and catches up "
-        "when space is freed. With less than twice this, default retention stops waiting "
-        "for groups. Retention, deletion and shutdown use the reserve; with "
-        "0, a full disk can block them too. Consumer groups can use all but the last "
-        "16 MiB (or the last quarter, if that is smaller) to commit offsets. One inode "
-        "per 16 KiB is reserved in the same way, up to an eighth of all inodes.",
+        "Free space [kept in reserve](health.md#the-disk-is-full) for retention, deletion and "
+        "shutdown. With 0, a full disk can block those too. One inode per 16 KiB is also "
+        "reserved, up to an eighth of all inodes.",
         limits=(0, 1024 * GIB),
     )
     disk_check_interval_ms: int = setting(
@@ -578,8 +569,8 @@ class BrokerConfig:
     )
     disk_timeout_ms: int = setting(
         10_000,
-        "A disk is reported as stalled when it has not answered for this long, or has needed "
-        "over a fifth of it for every write. Brokers with faster disks then take over.",
+        "A disk is [stalled](health.md#stalled-disks) when it has not answered for this long, or "
+        "has needed over a fifth of it for every write.",
         limits=(3000, 86_400_000),
     )
     retention_check_interval_ms: int = setting(

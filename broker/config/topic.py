@@ -509,19 +509,31 @@ def max_batch_bytes_of(config: Mapping[str, str]) -> int:
 
 
 def settings_table() -> str:
-    """Return the documentation of all topic settings, as a Markdown table."""
+    """Return the documentation of all topic settings, as Markdown."""
     lines = ["| setting | default | limits | meaning |", "|---|---|---|---|"]
-    labels = {"no effect": "**No effect.** ", "refused": "**Other values are refused.** "}
     for name, setting in SETTINGS.items():
+        if setting.kind in ("no effect", "refused"):
+            continue
         if setting.limits is None:
             limits = ", ".join(map(_spelled, setting.choices)) or "text"
         elif setting.limits[1] == _LARGEST:
             limits = f"{setting.limits[0]} or more"
         else:
             limits = f"{setting.limits[0]} to {setting.limits[1]}"
-        text = labels.get(setting.kind, "") + setting.text
-        lines.append(f"| `{name}` | {_spelled(setting.default)} | {limits} | {text} |")
+        lines.append(f"| `{name}` | {_spelled(setting.default)} | {limits} | {setting.text} |")
+    lines += ["", "These settings of Kafka are stored, but have **no effect**:", ""]
+    lines += _grouped_by_reason("no effect")
+    lines += ["", "These are **refused**, unless they have Kafka's default value:", ""]
+    lines += _grouped_by_reason("refused")
     return "\n".join(lines) + "\n"
+
+
+def _grouped_by_reason(kind: str) -> list[str]:
+    names: dict[str, list[str]] = {}
+    for name, setting in SETTINGS.items():
+        if setting.kind == kind:
+            names.setdefault(setting.text, []).append(f"`{name}`")
+    return [f"- {', '.join(group)}: {reason}" for reason, group in names.items()]
 
 
 def _spelled(value: str) -> str:

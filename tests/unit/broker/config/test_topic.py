@@ -109,9 +109,13 @@ def test_fixed_setting_can_be_repeated_but_not_changed(name: str) -> None:
         check_alteration({}, {name: None}, replication_factor=1)
 
 
-def test_the_table_has_a_row_for_each_setting() -> None:
-    rows = settings_table().splitlines()[2:]
-    assert [row.split("`")[1] for row in rows] == list(SETTINGS)
+def test_the_documentation_lists_each_setting_once() -> None:
+    lines = settings_table().splitlines()[2:]
+    rows = [line for line in lines if line.startswith("| ")]
+    groups = [line.partition(": ")[0] for line in lines if line.startswith("- ")]
+    names = [row.split("`")[1] for row in rows]
+    names += [name for group in groups for name in group.split("`")[1::2]]
+    assert sorted(names) == sorted(SETTINGS)
     assert all(row.count("|") == 5 for row in rows)
 
 
