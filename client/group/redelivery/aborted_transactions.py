@@ -189,6 +189,8 @@ class Aborts:
     def _forget_finished(self) -> None:
         for partition, limits in list(self.limits.items()):
             assigned = self._core.partitions.get(partition)
+            if assigned and limits and min(limits) >= assigned.committed:
+                continue
             kept = assigned and {
                 at: most for at, most in limits.items() if at >= assigned.committed
             }

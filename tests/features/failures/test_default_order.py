@@ -4,8 +4,9 @@ import copy
 
 import pytest
 
-from ringlog.client import BatchProducer, Consumer
+from ringlog.client import Admin, BatchProducer, Consumer, TooManyDeadLetters
 from ringlog.client.errors import GroupSettingsDiffer
+from ringlog.client.group.acks.in_flight_blocks import PartitionDeliveries
 from tests.features.failures.test_long_outages import outcome
 from tests.features.failures.test_scenarios import Declined, always
 from tests.features.failures.variants import BOTH_FORMS
@@ -118,8 +119,32 @@ def test_failures_do_not_download_the_backlog_again(broker):
     assert done == list(range(count))
 
 
+def test_a_failure_does_not_decode_the_records_of_other_keys_again(broker):
+    count = 2_000
+    send(broker, [b"%d" % (number % 100) for number in range(count)])
+    decoded = []
+    done = []
+
+    def store(records):
+        (record,) = records
+        if record.offset < 20:
+            raise ValueError
+        done.append(record.offset)
+        if record.offset == count - 1:
+            consumer.close()
+
+    no_retry = {"retry_backoff_ms": 600_000, "retry_backoff_max_ms": 600_000}
+    with member(broker.address, value_deserializer=decoded.append, **no_retry) as consumer:
+        consumer.run_batches(store, max_records=1)
+    assert done == [one for one in range(count) if one % 100 >= 20]
+    assert len(decoded) <= count
+
+
+TWO_ATTEMPTS = {"max_attempts": 2, "retry_backoff_ms": 500, "retry_backoff_max_ms": 500}
+
+
 @pytest.mark.parametrize("forwards", [False, True])
-def test_run_repeats_a_futile_call_itself_unless_its_acks_wait_for_sends(broker, forwards):
+def test_run_repeats_a_futile_call_itself(broker, forwards):
     make_topic(broker.address, TOPIC)
     make_topic(broker.address, "copies")
     bad = range(5, 2400, 12)
@@ -133,16 +158,69 @@ def test_run_repeats_a_futile_call_itself_unless_its_acks_wait_for_sends(broker,
         if forwards:
             producer.send("copies", number)
 
-    settings = {"max_attempts": 2, "retry_backoff_ms": 500, "retry_backoff_max_ms": 500}
     with BatchProducer(broker.address, value_serializer="json") as producer:
         for number in range(2400):
             producer.send(TOPIC, {"number": number}, key=number % 23)
         producer.flush()
-        with member(broker.address, value_deserializer="json", **settings) as consumer:
+        with member(broker.address, value_deserializer="json", **TWO_ATTEMPTS) as consumer:
             consumer.run(handler, until_end=True)
     assert sorted(calls) == sorted([(one, 1) for one in range(2400)] + [(one, 2) for one in bad])
     for key in range(23):
         of_key = [call for call in calls if call[0] % 23 == key]
         assert of_key == sorted(of_key)
     in_place = [one for one in bad if calls.index((one, 2)) == calls.index((one, 1)) + 1]
-    assert (len(in_place) > len(bad) // 2) == (not forwards)
+    assert len(in_place) > len(bad) // 2
+
+
+def test_no_retry_in_place_overtakes_a_record_whose_send_has_failed(broker):
+    send(broker, [b"%d" % number for number in range(10)])
+    older, newer = 11, 12
+    calls = []
+
+    def handler(record):
+        calls.append((record.offset, record.attempt))
+        if calls[-1] == (older, 1):
+            producer.send("copies", bytes(5_000))
+        elif calls[-1] == (newer, 1):
+            until(lambda: consumer._group.core.held_acks.failures)
+        if record.offset < older or calls[-1] == (newer, 1):
+            raise ValueError
+
+    with Admin(broker.address) as admin:
+        admin.create_topic("copies", config={"max.message.bytes": 2_048})
+    with (
+        BatchProducer(broker.address, linger_ms=200) as producer,
+        member(broker.address, **TWO_ATTEMPTS) as consumer,
+    ):
+        with pytest.raises(TooManyDeadLetters):  # so retries are futile from now on
+            consumer.run(handler, until_end=True)
+        producer.send_many(TOPIC, [b""] * 3, [b"other", b"account", b"account"])
+        producer.flush()
+        consumer.run(handler, until_end=True)
+    assert calls.index((older, 2)) < calls.index((newer, 2))
+
+
+@pytest.mark.parametrize(("form", "names_records"), [("batches", False), ("async batches", True)])
+def test_a_batch_handler_gets_futile_retries_without_the_coordinator(
+    form, names_records, monkeypatch
+):
+    reported = []
+    fail = PartitionDeliveries.fail
+    monkeypatch.setattr(
+        PartitionDeliveries, "fail", lambda *given: (reported.append(given), fail(*given))
+    )
+    bad = range(5, 2400, 12)
+    scenario = Scenario(2400, always(bad, ValueError), keys=23, names_records=names_records)
+    world = outcome(scenario, form)
+    assert (world.dead, world.out_of_order, world.changed_inputs) == (list(bad), [], 0)
+    assert len(world.stored) == 2400 - len(bad)
+    assert len(reported) < 2.5 * len(bad)  # instead of one for each of the four attempts
+
+
+def test_the_attempts_end_if_a_failed_batch_is_never_decoded_in_time(monkeypatch):
+    monkeypatch.setattr("ringlog.client.consumer.poller.Poller.decode_again", lambda *_: None)
+    bad = range(5, 400, 12)
+    scenario = Scenario(400, always(bad, ValueError), keys=23, names_records=True, patience_s=30)
+    world = outcome(scenario, "async batches")
+    assert (world.dead, world.out_of_order) == (list(bad), [])
+    assert max(world.failures.values()) < 20

@@ -215,14 +215,20 @@ def test_key_order_failure_leaves_prefetched_records_of_other_keys_alone() -> No
     assert client.offsets() == list(range(11, 20))
 
 
-@pytest.mark.parametrize(("order", "rest"), [("key", [1, 2, 3, 4, 5, 6, 7, 8, 10]), ("block", [])])
-def test_records_taken_back_for_a_failure_are_not_refetched(order: str, rest: list[int]) -> None:
-    client, _ = prefetched_after_a_failure(order, 9)
+def test_key_order_failure_removes_only_the_prefetched_records_of_its_key() -> None:
+    client, _ = prefetched_after_a_failure("key", 9)
+    assert client.core.take_notice(client.prefetched) is None
+    assert [one.offset for one in client.prefetched.waiting] == list(range(1, 9))
+    assert client.offsets(1) == [10]
+
+
+def test_records_taken_back_for_a_failure_are_not_refetched() -> None:
+    client, _ = prefetched_after_a_failure("block", 9)
     client.core.needs_wakeup = False
     assert client.core.take_notice(client.prefetched) is None
     assert client.core.needs_wakeup
     assert (client.prefetched.waiting, client.fetcher.states[ZERO].fetch_from) == ([], 20)
-    assert client.offsets(9) == rest
+    assert client.offsets(9) == []
 
 
 def test_records_taken_back_and_then_deleted_are_reported_lost() -> None:
