@@ -256,13 +256,14 @@ pack_sources() {
 # Install from a copy of the sources, because pip writes build/ and egg-info next to them. The clone
 # may be read-only, and a stale build/ would install modules that have been deleted.
 install_copy() {
-    local copy="$SCRATCH/source"
+    local copy="$SCRATCH/source" was_installed=no
+    [ ! -e "$VENV/bin/ringlog" ] || was_installed=yes
     rm -rf "$copy"
     mkdir -p "$copy"
     pack_sources | tar -C "$copy" -xf -
     pip_install "$copy$1"
     # Force a reinstall, because edits do not change the version and pip would keep the old files.
-    pip_install --no-deps --force-reinstall "$copy"
+    [ "$was_installed" = no ] || pip_install --no-deps --force-reinstall "$copy"
     rm -rf "$copy"
 }
 
