@@ -61,7 +61,9 @@ def steady_traffic(addresses, key):
                 while not stop.is_set() or len(seen) < len(sent):
                     if not stop.is_set():
                         sent.append(producer.send("orders", b"%d" % len(sent)).result(60))
-                    seen.update(record.value for record in c.poll(0.05))
+                    for record in c.poll(0.05):
+                        seen.add(record.value)
+                        c.ack(record)
         except Exception as error:  # noqa: BLE001  reported by the test's thread
             errors.append(error)
 
