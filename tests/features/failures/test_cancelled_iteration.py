@@ -62,6 +62,7 @@ def test_replays(broker):
     with_consumer(broker, work)
 
 
+@pytest.mark.filterwarnings("ignore:.* signature of athrow")  # a generator warns too, since 3.12
 @pytest.mark.parametrize("begin", [aiter, lambda one: one.replay("t")], ids=["loop", "replay"])
 def test_iterators_have_the_methods_of_a_generator(broker, begin):
     async def work(consumer):
