@@ -18,7 +18,7 @@ from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.log.producer_replay import damaged_log
 from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, iter_batches, read_header
-from ringlog.storage.records.ranges import NEVER_MS, oldest_in
+from ringlog.storage.records.ranges import NEVER_MS, oldest_of_all
 from ringlog.storage.segments.scan import BrokenChain, scan_batches
 from ringlog.storage.segments.segment import Segment, TimeSpan
 from ringlog.storage.types import Buffer, Offset
@@ -26,8 +26,9 @@ from ringlog.storage.types import Buffer, Offset
 SPAN_BYTES = 1 << 20
 SAMPLES = 32
 _READ_BYTES = 128 << 10
+_RUNS_PER_SPAN = 8
 _STEP_BYTES = 512
-"""What visiting a batch or a remembered span costs a search's budget, besides the bytes read."""
+"""What visiting a batch, a run or a remembered span costs the budget, besides the bytes read."""
 
 
 class LateRecords(NamedTuple):
@@ -108,7 +109,8 @@ class LateSearch:
         for header, batch in batches:
             if header.next_offset <= self._offset:
                 continue
-            batch_ms = oldest_in(header, batch, self._offset)
+            # A run may reach past `end`. That can only lower the time, which stays a lower bound.
+            batch_ms = oldest_of_all(batch, self._offset)
             oldest_ms = min(oldest_ms, batch_ms)
             self._advance(min(end, header.next_offset), batch_ms)
             size_bytes += header.size_bytes
@@ -135,6 +137,7 @@ class LateSearch:
             first_offset=offset,
             epoch_at=log.epoch_at,
             read_bytes=_READ_BYTES,
+            run_bytes=SPAN_BYTES // _RUNS_PER_SPAN,
         ):
             yield header, batch
 

@@ -41,6 +41,7 @@ def write_history(site, rng):
         with BatchProducer(
             site.address,
             compression=rng.choice([None, None, "gzip", "lz4", "zstd"]),
+            batch_size=rng.choice([1, 3, 1024]),
             transactional_id=None if step == "plain" else "writer",
         ) as producer:
             if step == "plain":
@@ -77,7 +78,7 @@ def of_table(table):
 
 @seeds(0, 1, 2)
 def test_all_ways_to_replay_equal_a_filter_over_the_log(site, seed, monkeypatch):
-    monkeypatch.setattr("ringlog.storage.log.late_records.SPAN_BYTES", 1_000)
+    monkeypatch.setattr("ringlog.storage.log.late_records.SPAN_BYTES", 4_000)
     monkeypatch.setattr("ringlog.client.consumer.replays.time_range.SEARCH_BYTES", 10_000)
     rng = random.Random(seed)
     last_ms = write_history(site, rng)

@@ -77,7 +77,7 @@ def test_ordered_data_is_searched_once_and_only_the_range_is_read(site, monkeypa
     decoded = count_calls(monkeypatch, record_decoder, "check_batch")
     assert [one.offset for one in consumer.replay("t", at(3), at(5), exact=True)] == [3, 4]
     assert len(decoded) <= 3
-    searched = count_calls(monkeypatch, late_records, "oldest_in")
+    searched = count_calls(monkeypatch, late_records, "oldest_of_all")
     assert [one.offset for one in consumer.replay("t", at(6), at(8), exact=True)] == [6, 7]
     assert len(searched) <= 3
 
@@ -116,6 +116,22 @@ def test_the_leader_finds_the_last_late_record_of_a_growing_log(is_journaled, mo
             offset, end = found.searched_to, max(end, found.offset)
         late = [n for n in range(first, len(times)) if times[n] < row.timestamp_ms]
         assert late[-1] < end <= late[-1] + 12 if late else end == -1
+
+
+@pytest.mark.parametrize("late", [None, 101, 1234, 2999])
+def test_batches_of_one_record_are_searched_in_runs(late, monkeypatch):
+    bench = Bench()
+    bench.create("late")
+    for offset in range(3000):
+        time = NOW_MS if offset == late else NOW_MS + offset
+        bench.produce(encode_batch([bytes(100)], timestamps=[time]), topic="late")
+    steps = count_calls(monkeypatch, late_records, "oldest_of_all")
+    row = m.ListOffsetsPartition("late", b"", 0, NOW_MS + 100)
+    request = m.ListOffsetsRequest([row], late_from=100, late_max_bytes=1 << 20)
+    found = ok(bench.request(m.ApiKey.LIST_OFFSETS, request, m.ListOffsetsResponse).results[0])
+    assert found.searched_to == 3000
+    assert found.offset == -1 if late is None else late < found.offset < late + 800
+    assert len(steps) < 20
 
 
 def test_lookups_and_seeks_take_a_datetime(site):
