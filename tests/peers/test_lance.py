@@ -11,10 +11,11 @@ import pytest
 import ringlog
 from ringlog import queue
 from ringlog.client import AsyncAdmin, InvalidArgument
-from tests.compat.releases import python
+from tests.compat.releases import of_releases, python
+from tests.compat.releases import release as release
 from tests.features.queue.queues import ids, install, rows, with_session
 from tests.fixtures.mirror import Pair
-from tests.fixtures.processes import ROOT, run_program
+from tests.fixtures.processes import run_program
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 
@@ -81,8 +82,8 @@ import asyncio, sys
 import ringlog
 
 async def main():
-    address, folder = sys.argv[-2:]
-    await ringlog.init(address)
+    folder = sys.argv[-1]
+    await ringlog.init(data_dir=f"{folder}/data")
     writer = await ringlog.queue.write("q", backend="lance", storage_path=folder, batch_size=1)
     await writer.put({"id": 0, "price": 10, "user": {"name": "a"}})
     await writer.put({"id": 1, "price": 9.5, "user": {"age": 30}, "a.b": 1})
@@ -236,15 +237,19 @@ async def test_crash_during_maintenance_loses_and_doubles_nothing(broker, tmp_pa
     assert sum(row["price"] for row in stored()) == 32.5
 
 
-@pytest.mark.cluster
-@with_session
-async def test_dataset_of_0_2_0_is_extended_and_widened(broker, tmp_path, stored):
-    (release := tmp_path / "release").mkdir()
-    source = subprocess.check_output(["git", "archive", "ed08206a"], cwd=ROOT)
-    subprocess.run(["tar", "-x", "-C", release], input=source, check=True)
-    subprocess.run([*python(release, OLD_PROGRAM), broker.address, tmp_path], check=True)
+@of_releases("0.2.0")
+def test_dataset_of_0_2_0_is_extended_and_widened(release, tmp_path, stored):
+    async def extend():
+        await ringlog.init(data_dir=tmp_path / "data")
+        try:
+            await (await open_writer(tmp_path, batch_size=1)).put({"id": 2, "price": 1})
+        finally:
+            await ringlog.shutdown()
+
+    # The private broker imports ringlog from the working directory.
+    subprocess.run([*python(release, OLD_PROGRAM), tmp_path], cwd=release, check=True)
     assert [row["price"] for row in stored()] == [10, None]
-    await (await open_writer(tmp_path, batch_size=1)).put({"id": 2, "price": 1})
+    asyncio.run(extend())
     assert [(row["id"], row["price"], row["user"], row["_extra"]) for row in stored()] == [
         (0, 10, {"name": "a", "age": None}, None),
         (1, 9.5, {"name": None, "age": 30}, msgspec.msgpack.encode({"a.b": 1})),

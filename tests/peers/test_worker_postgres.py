@@ -55,12 +55,15 @@ def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, job
     with (tmp_path / "shop.py").open("a") as module:
         module.write(f"URL = {url!r}\n{FUNCTIONS}")
     shop.send(0)
-    with shop.worker(*arguments), BatchProducer(shop.address) as producer:
+    with shop.worker(*arguments) as process, BatchProducer(shop.address) as producer:
         until(lambda: shop.lines("done"))
         postgres.stop()
         for number in range(jobs):
             producer.send(shop.name, b"%d" % (number + 1))
-        until(lambda: len(shop.lines("started")) > 3)
+        if "--lifespan" in arguments:
+            logged(process, "cannot open the lifespan")
+        else:
+            until(lambda: len(shop.lines("started")) > 3)
         postgres.start()
         until(lambda: len(set(shop.lines("done"))) == jobs + 1)
     assert shop.dead_letters() == 0

@@ -21,6 +21,7 @@ def main(options):
     for name in [one for one in os.environ if one.startswith("RINGLOG_")]:
         del os.environ[name]  # the shell may name a real cluster
     arguments = [f"--confcutdir={FOLDER}", "-p", "tests.fixtures.loop_turns"]
+    arguments += ["-p", "tests.fixtures.exit_status"]
     arguments.append("--hypothesis-profile=ci")  # without deadlines and random seeds
     arguments += ["-m", "not long and not peers and not cluster", "-o", f"testpaths={FOLDER}"]
     if sys.platform == "win32":

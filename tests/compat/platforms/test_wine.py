@@ -71,7 +71,7 @@ def test_with_a_broker(ringlog_broker): pass
 
 def test_a_job_notices_a_rewrite_that_keeps_size_and_time(wine, broker):
     (folder := wine.folder / "daily files").mkdir()
-    (delivery := folder / "a.csv").write_bytes(b"n\r\n1\r\nbad,row\r\n")
+    (delivery := folder / "a.csv").write_bytes(b"n,m\r\n1,1\r\na,bad,row\r\n")
     job = ("produce", "t", folder.name, "--format", "csv", "--job", "j", "--bad-rows", "bad.jsonl")
     for _ in range(2):
         wine.ringlog(*job, "--files-are", "deliveries", "--quiet")
@@ -83,7 +83,7 @@ status = status_with_change_time("daily files/a.csv")
 print(status.st_size, status.st_mtime_ns, status.st_ino, status.st_ctime_ns)
 """
     before, status = wine.run(stamp).split(), delivery.stat()
-    delivery.write_bytes(b"n\r\n2\r\nbad,row\r\n")
+    delivery.write_bytes(b"n,m\r\n2,2\r\na,bad,row\r\n")
     os.utime(delivery, ns=(status.st_atime_ns, status.st_mtime_ns))
     after = wine.run(stamp).split()
     assert before[:3] == after[:3]
