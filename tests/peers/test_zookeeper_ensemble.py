@@ -56,6 +56,7 @@ class Ensemble:
         self.folder = folder
         home = cached(f"zookeeper-{version}", partial(zookeeper_from_maven, version=version))
         shell(commands_with("openssl req").replace("DNS:zk1", f"IP:{HOST}"), folder)
+        assert ringlog("keys", "init", str(folder / "keys")).returncode == 0
         members = {f"zk{n}:2888:3888": f"{HOST}:{free_port()}:{free_port()}" for n in (1, 2, 3)}
         self.servers = [self._server(number, home, members) for number in (1, 2, 3)]
 
@@ -88,7 +89,7 @@ class Ensemble:
 
     def broker_settings(self):
         return {
-            "zookeeper_auth_file": self.folder / "zookeeper.auth",
+            "zookeeper_auth_file": self.folder / "keys/zookeeper.auth",
             "zookeeper_tls_ca": self.folder / "server.crt",
             "zookeeper_tls_certificate": self.folder / "client.crt",
             "zookeeper_tls_key": self.folder / "client.key",
