@@ -38,9 +38,9 @@ _MIRROR = "mirror --value-bytes 200 --partitions 6 --records 500000 --runs 3 --f
 _BRIEF_MIRROR = f"{_FEW} --failover-after 5"
 STEPS = {
     "json": Step(
-        "peers --only json --brokers kafka --records 100000 --runs 5",
+        "peers --only json --brokers kafka --records 100000 --runs 21",
         f"{_FEW} --warm-up 0",
-        limit_s=600,
+        limit_s=1200,
         takes_logs=True,
     ),
     "peers": Step(
@@ -50,9 +50,9 @@ STEPS = {
         takes_logs=True,
     ),
     "shapes": Step(
-        "peers --only shapes --brokers kafka --records 100000 --runs 3 --warm-up 10",
+        "peers --only shapes --brokers kafka --records 100000 --runs 11 --warm-up 10",
         f"{_FEW} --warm-up 0",
-        limit_s=500,
+        limit_s=1200,
         takes_logs=True,
     ),
     "secured": Step(
