@@ -59,7 +59,8 @@ class Process:
     def _thaw(self):
         self.awake.set()
         for client in self.clients:
-            client._run_iteration()
+            if client.loop is not None:  # the writer's producer may not have started yet
+                client._run_iteration()
 
     def kill(self):
         """Its code goes on until it is cancelled, but nothing leaves it any more."""
