@@ -106,5 +106,7 @@ def test_settings_that_depend_on_the_replicas_fit_the_target(site, tmp_path):
         replicas = [len(admin.describe_topic(name).partitions[0].replicas) for name in configs]
         assert replicas == [1, 1, 3]
         cluster_id = site.now(cluster)["cluster_id"]
-    with site.target() as target:
-        assert "'safe', get fewer replicas" in site.restore(target, "--cluster", cluster_id)
+    with site.target() as target, Admin(target.address) as admin:
+        site.restore(target, "--cluster", cluster_id)
+        assert admin.describe_topic("safe").config["min.insync.replicas"] == "2"
+        fill(target.address, "safe", 1)  # its one replica is enough
