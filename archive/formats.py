@@ -122,7 +122,7 @@ class PartitionCopy(msgspec.Struct, frozen=True, array_like=True):
     gap: int = 0
     """The number of offsets between that batch and `end`."""
     deleted_ms: int = -1
-    """The newest timestamp below `start`, or -1 if it is not known. Release 0.11.0 ignores it."""
+    """The newest timestamp below `start`, or -1 if it is not known."""
 
 
 class Copy(msgspec.Struct, frozen=True):

@@ -172,7 +172,7 @@ class TopicInfo(msgspec.Struct, frozen=True):
     factor_choice: FactorChoice = ""
     """Whether a user has named a replication factor below three, or left it to the cluster.
 
-    Empty if that is unknown, or if the topic has never had so few replicas. Needs feature level 12.
+    Empty if that is unknown, or if the topic has never had so few replicas.
     """
 
     @property

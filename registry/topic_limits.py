@@ -7,21 +7,8 @@ from ringlog.registry.errors import RegistryRefused, TopicTooLarge
 from ringlog.registry.model import TopicInfo
 from ringlog.registry.zookeeper.znodes import MAX_NODE_BYTES, encode_topic
 
-SHORT_SETTING_LENGTH = 1024
-"""A longer value of a setting needs feature level 12."""
 MAX_TOPIC_BYTES = MAX_NODE_BYTES - (16 << 10)
 """The rest of the znode is kept for the topic's tombstone, so that it can always be deleted."""
-
-
-def new_format_in(topic: TopicInfo) -> str:
-    """If a topic needs feature level 12, return the action for `require_feature_level`, or ""."""
-    if any(len(value) > SHORT_SETTING_LENGTH for value in topic.config.values()):
-        return f"store a setting of over {SHORT_SETTING_LENGTH} characters in topic {topic.name!r}"
-    if "import.original" in topic.config:
-        return f"give topic {topic.name!r} the ACLs of its original"
-    if topic.factor_choice:
-        return f"record the replication factor of topic {topic.name!r} as {topic.factor_choice}"
-    return ""
 
 
 def check_size(topic: TopicInfo) -> None:

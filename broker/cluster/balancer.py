@@ -20,7 +20,7 @@ from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.runtime.interface import Timer
 from ringlog.client.errors import Busy
 from ringlog.registry.balance import Balance
-from ringlog.registry.errors import FeatureRefused, TopicMissing
+from ringlog.registry.errors import TopicMissing
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.plan import Plan, PlanState
 
@@ -111,8 +111,7 @@ class Balancer:
         if plan.state is PlanState.RUNNING and plan.broker_id < 0:
             changed = (move for move in plan.moves if len(move.after) != len(move.before))
             for name in {m.topic for m in changed if len(m.after) < DEFAULT_REPLICATION_FACTOR}:
-                # Below feature level 12, no user's topic grows by itself.
-                with suppress(FeatureRefused, TopicMissing):
+                with suppress(TopicMissing):
                     self._registry.state_factor(name)
         return plan
 

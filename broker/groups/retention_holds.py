@@ -255,7 +255,7 @@ def _describe(group_id: str, where: str, *, is_overtaken: bool) -> Problem:
     if not group_id:
         text = (
             f"expired records of {where}, are kept while disk space lasts, because a group "
-            "coordinator is unavailable or runs release 0.11.0"
+            "coordinator is unavailable"
         )
         return problem("retention_held", text)
     advice = f"run its consumers, or {shell_command('ringlog group delete', group_id)}"

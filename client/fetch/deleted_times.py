@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Generator
 from datetime import UTC, datetime
 from typing import Any
 
-from ringlog.client.errors import InvalidRequest, OffsetOutOfRange, some_of
-from ringlog.client.protocol.messages import DELETED_TIME, EARLIEST
+from ringlog.client.errors import OffsetOutOfRange, some_of
+from ringlog.client.protocol.messages import DELETED_TIME
 from ringlog.storage.types import TopicPartition
 
 FindEach = Callable[
@@ -27,35 +27,14 @@ def check_complete(
 
     `option` is how the user accepts an incomplete range.
     """
-    try:
-        deleted = yield from find_each(partitions, DELETED_TIME)
-    except InvalidRequest:
-        cut = yield from _starting_at_oldest(find_each, partitions, since_ms)
-        verb, times = "may be", ""
-    else:
-        cut = [one for one in partitions if deleted[one] >= since_ms]
-        verb, times = "is", f" with times up to {_time(max(deleted.values(), default=0))}"
-    if cut:
+    deleted = yield from find_each(partitions, DELETED_TIME)
+    if cut := [one for one in partitions if deleted[one] >= since_ms]:
         raise OffsetOutOfRange(
-            f"the range {verb} incomplete: retention or delete_records has deleted records of "
-            f"{some_of([str(one) for one in sorted(cut)])}{times}",
+            "the range is incomplete: retention or delete_records has deleted records of "
+            f"{some_of([str(one) for one in sorted(cut)])} with times up to "
+            f"{_time(max(deleted.values()))}",
             hint=f"start later, restore the topic from a backup, or take what is left: {option}",
         )
-
-
-def _starting_at_oldest(
-    find_each: FindEach, partitions: Collection[TopicPartition], since_ms: int
-) -> Generator[Any, Any, list[TopicPartition]]:
-    """Return the shortened partitions in which no record precedes the range.
-
-    This is for brokers of 0.11.0, which keep no times of deleted records.
-    """
-    log_starts = yield from find_each(partitions, EARLIEST)
-    if not (shortened := [one for one in partitions if log_starts[one] > 0]):
-        return []
-    firsts = yield from find_each(shortened, 0)
-    starts = yield from find_each(shortened, since_ms)
-    return [one for one in shortened if starts[one] == firsts[one]]
 
 
 def _time(time_ms: int) -> str:

@@ -226,7 +226,6 @@ class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     topic_uuid: UuidHex
     state: TopicState
     config: Annotated[dict[ShortText, str], Meta(max_length=1024)]
-    """A value of more than 1,024 characters needs feature level 12."""
     partitions: Annotated[tuple[_Partition, ...], Meta(min_length=1, max_length=100_000)]
     created_ms: Annotated[int, Meta(ge=-(2**62), le=2**62)]
     request_id: Annotated[str, Meta(pattern="^([0-9a-f]{2}){0,256}$")]
@@ -236,7 +235,7 @@ class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     history: HistoryRecord | msgspec.UnsetType = msgspec.UNSET
     """Left out unless the topic is tiered."""
     factor_choice: FactorChoice | msgspec.UnsetType = msgspec.UNSET
-    """Left out when empty, because it needs feature level 12."""
+    """Left out when empty."""
 
 
 class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

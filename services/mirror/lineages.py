@@ -6,11 +6,11 @@ from ringlog.client.errors import MirrorConflict, reworded
 from ringlog.client.protocol.mirror import LINEAGE_SETTING, Lineage, Promotion, as_setting
 from ringlog.client.protocol.offset_gaps import MAX_TOTAL_GAP
 from ringlog.client.protocol.promotions import missed_by_either, shortened
-from ringlog.registry.features import FEATURE_LEVEL
-from ringlog.registry.topic_limits import SHORT_SETTING_LENGTH
-from ringlog.services.mirror.sites import MirrorRefused, SiteClient, Survey
+from ringlog.services.mirror.sites import SiteClient, Survey
 from ringlog.services.mirror.topics import change
 
+UNCHECKED_LENGTH = 1024
+"""A lineage of up to this many characters is too short to be worth a request."""
 GROWTH = 10
 """The check allows for end offsets that have one more digit by the time of the promotion."""
 
@@ -27,7 +27,7 @@ def follows_directly(new: Lineage, old: Lineage) -> bool:
     return new.origin == old.origin and bool(missed) and missed == [*new.promotions[-1:]]
 
 
-def check_room(client: SiteClient, survey: Survey, *, is_forced: bool = False) -> None:
+def check_room(client: SiteClient, survey: Survey) -> None:
     """Raise an error unless a site can store its topics' lineages after the next promotion."""
     requests = []
     for topic, lineage in survey.mirrored():
@@ -35,20 +35,13 @@ def check_room(client: SiteClient, survey: Survey, *, is_forced: bool = False) -
         ends = tuple(GROWTH * row.log_end if row else 0 for row in rows)
         latest = Promotion(survey.record.epoch + 1, ends, survey.cluster_id, gap=MAX_TOTAL_GAP)
         length = len(as_setting(promoted(lineage, latest)))
-        if length > SHORT_SETTING_LENGTH:
+        if length > UNCHECKED_LENGTH:
             unchanged: dict[str, str | None] = {LINEAGE_SETTING: topic.config[LINEAGE_SETTING]}
             request = change(survey.record, topic, unchanged)
             requests.append(structs.replace(request, lineage_length=length))
-
-    def refusal(name: str) -> str:
-        return (
+    for name, error in client.change_topics(requests).items():
+        about = (
             f"nothing was changed, because the site at {client.servers} could not store the "
             f"promotion of topic {name!r}"
         )
-
-    if requests and any(one.supported_level < FEATURE_LEVEL for one in survey.brokers):
-        if is_forced and len(survey.brokers) == 1:
-            return  # it may be a standalone broker, which has room in every release
-        raise MirrorRefused(refusal(requests[0].name), hint="upgrade all its brokers first")
-    for name, error in client.change_topics(requests).items():
-        raise error if isinstance(error, MirrorConflict) else reworded(error, about=refusal(name))
+        raise error if isinstance(error, MirrorConflict) else reworded(error, about=about)

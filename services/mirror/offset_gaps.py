@@ -4,7 +4,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
-from ringlog.client.errors import ErrorCode, MirrorConflict
+from ringlog.client.errors import ErrorCode
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.requests import AtBroker
 from ringlog.client.protocol.ancestors import SAVED_OFFSETS
@@ -104,9 +104,7 @@ def _append(target: SiteClient, there: Survey, left: dict[Key, int]) -> set[Key]
     for rows, future in sent:
         response, _ = future.result()
         keys = [(row.topic, row.partition) for row in rows]
-        if isinstance(response.error, MirrorConflict):  # a broker of release 0.11.0
-            refused.update(keys)
-        elif isinstance(response.body, MirrorAppendResponse):
+        if isinstance(response.body, MirrorAppendResponse):
             for key, result in zip(keys, response.body.results, strict=True):
                 if result.error is None and result.end >= left[key]:
                     del left[key]

@@ -115,7 +115,7 @@ class Promoter:
         if site.role == "primary" and not self._force:
             return None
         if self._force:  # a planned switch checks when the target has all topics
-            check_room(target, there, is_forced=True)
+            check_room(target, there)
         if site.role == "primary":
             rival = self._stop_rival(there)
         else:
@@ -270,7 +270,7 @@ class Promoter:
         if names := [f"{name}-{n}" for name, one in promotions.items() for n in one.without_gap]:
             log.warning(
                 "new records may reuse the offsets of uncopied records in %s, whose leaders are "
-                "down, have a full disk or run release 0.11.0",
+                "down or have a full disk",
                 some_of(names),
             )
 

@@ -10,8 +10,7 @@ A log that may have offsets without records has format 2, which adds the compact
 that may have transactions has format 3, in which `producers.transactions` is set. It is empty,
 because every transaction below the log start has ended. Every other log keeps format 1.
 
-`deleted_ms` needs no format of its own. Release 0.11.0 ignores it and drops it at its next write,
-and a missing value is estimated.
+Releases before 0.12.0 stored no `deleted_ms`. A missing value is estimated.
 """
 
 import msgspec

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from ringlog.client.protocol import releases
 from tests.compat import sample_data
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -21,8 +22,10 @@ COMMITS = {
     "0.9.0": "f4fb4a9d",
     "0.10.0": "19c3483b",
     "0.11.0": "acc184d0",
+    "0.12.0": "349fa814",
 }
-OLDEST_PEER = "0.11.0"
+OLDEST_BROKER = "{}.{}.0".format(*releases.OLDEST_BROKER)
+OLDEST_CLIENT = "{}.{}.0".format(*releases.OLDEST_CLIENT)
 RUN_CLI = "from ringlog.tools.cli import main; sys.exit(main())"
 RUN_SAMPLE = f"import runpy; runpy.run_path({sample_data.__file__!r}, run_name='__main__')"
 
@@ -39,7 +42,7 @@ def python(root, code):
 
 
 def of_releases(*names):
-    """Run a test with the fixture `release` set to each of these, instead of the oldest peer."""
+    """Run a test with the fixture `release` set to each of these, instead of the last release."""
     return pytest.mark.parametrize("release", names, indirect=True)
 
 
@@ -47,7 +50,7 @@ def of_releases(*names):
 def release(request, tmp_path_factory):
     """A folder with the source of a release."""
     folder = tmp_path_factory.mktemp("release")
-    commit = COMMITS[getattr(request, "param", OLDEST_PEER)]
+    commit = COMMITS[getattr(request, "param", OLDEST_BROKER)]
     source = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", folder], input=source, check=True)
     return folder

@@ -17,6 +17,7 @@ from tests.compat import (
     level_9_data,
     level_10_data,
     level_11_data,
+    level_12_data,
     sample_data,
 )
 from tests.fixtures.broker import InProcessBroker
@@ -39,6 +40,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_9_0", [level_9_data]),
         ("0_10_0", [level_10_data]),
         ("0_11_0", [level_11_data]),
+        ("0_12_0", [level_12_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):

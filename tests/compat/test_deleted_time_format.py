@@ -1,9 +1,4 @@
-"""The newest deleted timestamp stays readable in each place that stores it. Never change a sample.
-
-It needs no feature level, because the last release reads these samples too.
-"""
-
-import subprocess
+"""The newest deleted timestamp stays readable wherever it is stored. Never change a sample."""
 
 import msgspec
 
@@ -12,8 +7,6 @@ from ringlog.client.protocol.messages import DELETED_TIME
 from ringlog.registry.history import HistoryRow
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.state.start_state import load_start_state
-from tests.compat.releases import python
-from tests.compat.releases import release as release
 from tests.unit.broker.core_bench import NOW_MS, Bench, batch
 
 TIME_MS = 1_700_000_000_005
@@ -33,24 +26,7 @@ def test_the_samples_are_read(tmp_path):
         assert msgspec.json.decode(ROW, type=kind).deleted_ms == TIME_MS
 
 
-def test_the_last_release_reads_the_samples(release, tmp_path):
-    (tmp_path / "start-state").write_bytes(START_STATE * 2)
-    code = (
-        "import msgspec; from ringlog.archive.formats import PartitionCopy; "
-        "from ringlog.registry.history import HistoryRow; "
-        "from ringlog.storage.fs.local import RealDirectory; "
-        "from ringlog.storage.state.start_state import load_start_state; "
-        f"print(load_start_state(RealDirectory({str(tmp_path)!r}), seed=7).log_start, "
-        f"*(msgspec.json.decode({ROW!r}, type=one).end for one in (PartitionCopy, HistoryRow)))"
-    )
-    assert subprocess.check_output(python(release, code), cwd=release).split() == [
-        b"40",
-        b"50",
-        b"50",
-    ]
-
-
-def test_a_time_that_the_last_release_has_not_stored_is_estimated():
+def test_a_time_that_an_earlier_release_has_not_stored_is_estimated():
     bench = Bench(retention_check_interval_ms=1000)
     bench.create()
     bench.produce(batch(b"a", at_ms=NOW_MS - 9))

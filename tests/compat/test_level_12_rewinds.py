@@ -1,4 +1,4 @@
-"""A group's rewinds as 0.12.0 stores them in the group log. Release 0.11.0 ignores the field."""
+"""A group's rewinds as 0.12.0 stores them in the group log."""
 
 import pytest
 

@@ -14,6 +14,9 @@ from ringlog.registry.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL
 from ringlog.tools.launch.broker_process import BrokerFailed, BrokerProcess
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.compat.releases import (
+    COMMITS,
+    OLDEST_BROKER,
+    OLDEST_CLIENT,
     ROOT,
     RUN_CLI,
     RUN_SAMPLE,
@@ -30,8 +33,15 @@ from tests.fixtures.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
 
+OLD_CLIENTS = list(itertools.dropwhile(lambda name: name != OLDEST_CLIENT, COMMITS))
+with_each_old_side = pytest.mark.parametrize(
+    ("old_side", "release"),
+    [("broker", OLDEST_BROKER), *(("client", name) for name in OLD_CLIENTS)],
+    indirect=["release"],
+)
 
-@pytest.mark.parametrize("old_side", ["client", "broker"])
+
+@with_each_old_side
 def test_client_and_broker_of_different_versions(old_side, release, tmp_path):
     client_root, broker_root = (release, ROOT) if old_side == "client" else (ROOT, release)
     broker = BrokerProcess(tmp_path, program=python(broker_root, RUN_CLI))
@@ -64,7 +74,7 @@ assert sorted(done) == list(range(200))
 """
 
 
-@pytest.mark.parametrize("old_side", ["client", "broker"])
+@with_each_old_side
 def test_work_queue_with_different_versions(old_side, release, tmp_path):
     client_root, broker_root = (release, ROOT) if old_side == "client" else (ROOT, release)
     broker = BrokerProcess(tmp_path, program=python(broker_root, RUN_CLI))
@@ -238,12 +248,16 @@ def test_a_backup_that_was_ended_before_an_upgrade_is_only_a_warning(release, tm
 
 
 @of_releases("0.1.0", "0.6.0", "0.10.0")
-def test_an_older_client_and_an_older_broker_are_refused(release, tmp_path):
+def test_an_older_client_is_refused(release, tmp_path):
     with running(ROOT, tmp_path / "new") as broker:
         command = [*python(release, RUN_CLI), "topic", "list", "-b", broker.address]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode
-    assert "works only with 0.11.0 and later" in " ".join(done.stderr.split())
+    assert f"only with clients of {OLDEST_CLIENT} and later" in " ".join(done.stderr.split())
+
+
+@of_releases("0.1.0", "0.11.0")
+def test_an_older_broker_is_refused(release, tmp_path):
     with (
         running(release, tmp_path / "old") as broker,
         pytest.raises(UnsupportedVersion, match="upgrade the broker"),
@@ -252,11 +266,11 @@ def test_an_older_client_and_an_older_broker_are_refused(release, tmp_path):
         admin.list_topics()
 
 
-@of_releases("0.10.0")
+@of_releases("0.11.0")
 def test_a_broker_does_not_start_beside_an_older_release(release, zookeeper, tmp_path):
     code = Installations(tmp_path, release)
     with LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=code.programs) as cluster:
-        with pytest.raises(BrokerFailed, match=r"release 0\.10\.0: 2, 3.*stop all brokers"):
+        with pytest.raises(BrokerFailed, match=r"release 0\.11\.0: 2, 3.*stop all brokers"):
             code.restart(cluster, 1, ROOT)
         code.install(1, release)
         cluster.start_broker(1)  # the refused start has changed nothing

@@ -32,12 +32,6 @@ def orders(address, key):
         return sorted((one.partition, one.offset, one.value) for one in consumer.replay("orders"))
 
 
-def protect_zookeeper(toml, hosts, broker_key):
-    toml.write_text(f"broker_id = 1\nzookeeper = '{hosts}'\nbroker_key = '{broker_key}'\n")
-    password = broker_key.with_name("zookeeper.auth")
-    assert ringlog("cluster", "zookeeper-password", password, "--config", toml) == 0
-
-
 def mirror_process(stack, source, target, code, *options):
     words = ["mirror", "run", "--source", source, "--target", target, *options]
     process = stack.enter_context(subprocess.Popen([*python(code, RUN_CLI), *words]))
@@ -71,7 +65,6 @@ def test_no_call_fails_and_no_record_is_lost(release, zookeeper, tmp_path, monke
             until(lambda: "orders" in there.list_topics())
             assert ringlog("backup", "now", "-b", primary) == 0
 
-            protect_zookeeper(tmp_path / "broker.toml", zookeeper.hosts, broker_key)
             for broker_id in code:
                 waiting = ("--broker", broker_id, "--timeout", "60s", "-b", primary)
                 assert ringlog("cluster", "can-stop", *waiting) == 0
@@ -83,8 +76,7 @@ def test_no_call_fails_and_no_record_is_lost(release, zookeeper, tmp_path, monke
             standby_code.symlink_to(ROOT)
             standby.start()
             mirror.kill()
-            assert start_mirror(ROOT).wait(60) == 3
-            start_mirror(ROOT, "--copy-access")
+            start_mirror(ROOT)
             until(lambda: [one.name for one in there.list_users()] == ["billing"])
             make_progress()
 

@@ -4,8 +4,7 @@ import random
 
 import pytest
 
-from ringlog.broker.handlers.fetching.offsets import ListOffsetsHandler
-from ringlog.client import InvalidRequest, OffsetOutOfRange
+from ringlog.client import OffsetOutOfRange
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
 from tests.faults.journal.benches import journaling
@@ -76,21 +75,6 @@ def test_a_stored_offset_outside_the_log_raises_once(site):
         with pytest.raises(OffsetOutOfRange, match=text):
             consumer.poll(10)
         assert consumer.position("t", 0) == position
-
-
-def test_with_a_broker_of_the_last_release_the_oldest_record_decides(site, monkeypatch):
-    def refuse(_handler, target, **options):
-        if target.timestamp_ms == m.DELETED_TIME:
-            raise InvalidRequest("timestamp_ms is -102")
-        return find(_handler, target, **options)
-
-    find = ListOffsetsHandler._find
-    monkeypatch.setattr(ListOffsetsHandler, "_find", refuse)
-    site.send(range(4), range(NOW_MS, NOW_MS + 4))
-    site.admin.delete_records("t", 0, 2)
-    assert offsets(site.consumer().replay("t", NOW_MS + 3)) == [3]
-    with pytest.raises(OffsetOutOfRange, match="may be incomplete"):
-        list(site.consumer().replay("t", NOW_MS + 1))
 
 
 @pytest.mark.parametrize("is_journaled", [False, True])

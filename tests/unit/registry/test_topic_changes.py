@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.registry import model
-from ringlog.registry.errors import FeatureRefused, TopicMissing, TopicTooLarge
+from ringlog.registry.errors import TopicMissing, TopicTooLarge
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.registry.topic_changes import Change, TopicChanges
 
@@ -18,9 +18,6 @@ class InMemory(TopicChanges):
     def __init__(self) -> None:
         self.state = RegistryState()
         self.is_deleted_behind = False
-
-    def require_feature_level(self, action) -> None:
-        raise AssertionError(f"no change here needs a new format: {action}")
 
     def view(self) -> RegistryState:
         return self.state
@@ -58,29 +55,14 @@ def test_topic_deleted_right_after_a_change_is_reported_missing() -> None:
         registry.set_online("orders", UUID)
 
 
-class BesideOldBrokers(InMemory):
-    def require_feature_level(self, action) -> None:
-        raise FeatureRefused(action)
-
-
-def test_only_a_long_setting_needs_the_feature_level() -> None:
-    registry = BesideOldBrokers()
-    registry.create_topic(ORDERS)
-    registry.update_setting("orders", "note", lambda _: "x" * 1024)
-    before = registry.state
-    with pytest.raises(FeatureRefused, match="over 1024 characters in topic 'orders'"):
-        registry.update_setting("orders", "note", lambda text: text + "x")
-    with pytest.raises(FeatureRefused):
-        registry.prepare_alteration("orders", {"note": "x" * 1025})
-    assert registry.state is before
-
-
 def test_every_registry_refuses_a_topic_that_no_znode_could_hold() -> None:
-    registry = BesideOldBrokers()
+    registry = InMemory()
     registry.create_topic(ORDERS)
     before = registry.state
     with pytest.raises(TopicTooLarge):
         registry.alter_topic("orders", UUID, {"note": "x" * 910_000})
+    with pytest.raises(TopicTooLarge):
+        registry.prepare_alteration("orders", {"note": "x" * 910_000})
     with pytest.raises(TopicTooLarge):
         registry.add_partitions("orders", UUID, [HERE] * 60_000, first=1)
     assert registry.state is before
