@@ -142,3 +142,15 @@ def test_the_next_run_does_not_bring_back_what_was_revoked_meanwhile(site, half_
         assert "by-group" not in {one.name for one in admin.list_users()}
     assert "'by-group' was removed" in text
     assert rules_of(half_restored) == {("billing", "billing"), ("by-topic", "*"), ("by-topic", "t")}
+
+
+@pytest.mark.parametrize("groups_wait", [False], ids=["begun by 0.11.0"])
+def test_a_topic_that_was_opened_without_a_gap_is_left_as_it_is(site, half_restored):
+    clients.fill(half_restored.address, "orders", 2)
+    before = contents(half_restored, "orders")
+    site.restore(half_restored, gap=None)
+    assert contents(half_restored, "orders") == before
+    with Admin(half_restored.address) as admin:
+        [(start, _)] = admin.describe_topic("t").partitions[0].gaps
+        assert start == 3
+        assert admin.describe_group("billing").lag == 2
