@@ -58,8 +58,9 @@ def test_no_call_fails_and_no_record_is_lost(release, zookeeper, tmp_path, monke
         admin, there = (stack.enter_context(Admin(one)) for one in (primary, standby.address))
 
         start_mirror = partial(mirror_process, stack, primary, standby.address)
-        admin.create_topic("orders", partitions=3, replication_factor=3)
         key = add_user(admin, admin_key, "billing", "read,write", topic="orders", group="g")
+        # A grant does not wait for the other brokers, but the creation of a topic after it does.
+        admin.create_topic("orders", partitions=3, replication_factor=3)
         mirror = start_mirror(release)
         with steady_traffic(cluster.addresses, key) as make_progress:
             until(lambda: "orders" in there.list_topics())
