@@ -8,7 +8,6 @@ from ringlog.archive.archive import Unreadable
 from ringlog.broker.runtime.error_codes import TABLE, broker_error, is_known
 from ringlog.client import errors as wire
 from ringlog.registry import errors as registry
-from ringlog.registry.topic_changes import _NeedsLevel
 from ringlog.storage import errors as storage
 from ringlog.storage.records.decoder import TooManyHeaders
 from ringlog.storage.segments.scan import BrokenChain
@@ -17,7 +16,7 @@ from ringlog.storage.types import Offset
 AT_START_ONLY = {storage.DirectoryInUse}
 """Errors that only occur at startup. They would map to INTERNAL during a request."""
 
-INSIDE_STORAGE = {BrokenChain, _NeedsLevel}
+INSIDE_STORAGE = {BrokenChain}
 """Errors that storage or the registry catches, or converts, before they can leave a call."""
 
 LIKE_THEIR_BASE = {Unreadable, TooManyHeaders}
