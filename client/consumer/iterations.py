@@ -32,6 +32,11 @@ class Iteration(Generic[Runner]):
         return runner is None or runner is new.runner() or not self._is_alive(runner)
 
 
+def has_ended(runner: object) -> bool:
+    """Return True for a finished task, or a thread or task that no longer exists."""
+    return runner is None or (hasattr(runner, "done") and bool(runner.done()))
+
+
 def replace_abandoned(loops: list[Iteration[Runner]], new: Iteration[Runner]) -> list[Record]:
     """Replace the abandoned `loops` with `new`, and return the records at which they stopped."""
     left = [one for one in loops if one.is_abandoned_for(new)]

@@ -14,6 +14,7 @@ from operator import itemgetter
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group, all_groups
 from ringlog.client.consumer.handlers.scheduler import handling
+from ringlog.client.consumer.iterations import has_ended
 from ringlog.client.errors import InvalidArgument, TransactionAborted, UnusableSetUp
 from ringlog.client.group.acks.in_flight_blocks import OPEN, OPEN_RUNS, Block
 from ringlog.client.group.redelivery.aborted_transactions import Abort, Place, Suspects
@@ -156,7 +157,7 @@ class TransactionInput:
             else:
                 # `asyncio.wait_for` polls in a task of its own, which has ended by now.
                 poller = poll_batch.runner()
-                is_orphan = group in self._known and _has_ended(poller)
+                is_orphan = group in self._known and has_ended(poller)
                 is_own = poll_batch in polls or poller is runner or is_orphan
             if is_own and not block.is_undecodable:
                 for run in OPEN_RUNS.finditer(bytes(block.marks), 0, block.count_seen(reached)):
@@ -210,11 +211,6 @@ def _ranges(group: Group, block: Block, offsets: Collection[int]) -> Iterator[tu
         gone = (offset for offset in offsets if marks[offset - block.base] != OPEN)
         raise _not_in_flight(block.partition, min(gone, default=min(offsets)))
     return ((block.base + start, block.base + end, block.attempt) for start, end in runs)
-
-
-def _has_ended(runner: object) -> bool:
-    """Return True for a finished task, or a thread or task that no longer exists."""
-    return runner is None or (hasattr(runner, "done") and bool(runner.done()))
 
 
 def _not_in_flight(partition: TopicPartition, offset: int) -> TransactionAborted:

@@ -171,5 +171,6 @@ def check_record(call: str, record: object) -> None:
 def _describe_type(value: object) -> str:
     """Describe a value's type without its contents, which may be large or confidential."""
     if isinstance(value, list | tuple):
-        return f"a {type(value).__name__} of {len(value)}"
+        name = "list" if isinstance(value, list) else type(value).__name__
+        return f"a {name} of {len(value)}"
     return "None" if value is None else f"a value of type {type(value).__name__}"

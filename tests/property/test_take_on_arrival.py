@@ -336,9 +336,10 @@ class Application:
             while isinstance(action := next(poll), RunCallback):
                 action.call()
         except StopIteration as end:
-            for record in end.value:
+            records = end.value.copy()  # a loop over the list itself runs the client's code
+            for record in records:
                 self.received[record.partition].append(record)
-            self.held += end.value
+            self.held += records
             self.held.sort(key=lambda one: (one.offset, one.partition, one.attempt))
         except DeserializationFailed as error:
             self.received[error.record.partition].append(str(error))

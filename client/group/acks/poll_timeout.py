@@ -50,6 +50,7 @@ class PollBatch:
         "records",
         "runner",
         "since_ms",
+        "was_passed",
     )
 
     def __init__(self, since_ms: int, *, is_returned: bool = True) -> None:
@@ -60,7 +61,9 @@ class PollBatch:
         self.runner: Callable[[], object] = _nobody
         """A weak reference to the thread or task that polled."""
         self.records: Callable[[], Any] = _nobody
-        """A weak reference to the `PolledRecords`, if the group keeps order."""
+        """A weak reference to the `PolledRecords`."""
+        self.was_passed = False
+        """Whether a loop has gone through the whole list."""
         self.is_single = False
         """Whether the batch has exactly one record."""
         self.has_gaps = False

@@ -1,39 +1,101 @@
-"""The list that `poll` returns in a group that keeps order across retries.
+"""The list that `poll` returns in a group, which follows the application's loops over it.
+
+It knows how far each loop has come, so that a commit finishes no record that a loop has not passed.
 
 After a nack, the later records of the same key are taken back, although the application has them in
 its list. A loop over the list skips them, or they would run before the retry and again after it.
 
 Only the first loop does so. A program that has already been through the list, or has indexed it,
 may be pairing the records with results, as in `zip(records, results)`. Skipping a record there
-would give its result to the next one.
+would give its result to the next one. Reading the first or the last record pairs nothing.
 """
 
+import weakref
 from collections.abc import Iterable, Iterator
 from itertools import chain, compress, repeat
+from operator import length_hint
 from typing import Any
 
 from ringlog.client.group.acks.in_flight_blocks import Block
+from ringlog.client.group.acks.poll_timeout import PollBatch
 from ringlog.client.record import Record
+
+
+class _Iterator(chain[Record]):
+    """A subclass can have weak references, and still runs no Python code for each record."""
+
+
+class ListLoop:
+    """One loop over a polled list. It is in `unfinished` until it has passed the last record.
+
+    Its thread changes that dictionary without the consumer's lock, so others must read a copy.
+    """
+
+    def __init__(
+        self, poll_batch: PollBatch, records: list[Record], unfinished: dict["ListLoop", None]
+    ) -> None:
+        self.poll_batch = poll_batch
+        self.records = records
+        self.wanted = bytearray(b"\1") * len(records)
+        """A flag for each record, which the iterator reads as it goes."""
+        self._flags = iter(self.wanted)
+        self._unfinished = unfinished
+
+    def start(self, items: Iterator[Record]) -> Iterator[Record]:
+        """Return the iterator for the application."""
+        chosen = compress(items, chain(self._flags, repeat(1)))  # the list may be extended
+        iterator = _Iterator(chosen, iter(self._finish, None))
+        self._iterator = weakref.ref(iterator)
+        self._replace_earlier_loops()
+        self._unfinished[self] = None
+        return iterator
+
+    def _finish(self) -> None:
+        self.poll_batch.was_passed = True
+        self._replace_earlier_loops()
+        self._unfinished.pop(self, None)
+
+    def _replace_earlier_loops(self) -> None:
+        """Forget the list's loops that were left early. Only its latest loop counts."""
+        for loop in self._unfinished.copy():
+            if loop.poll_batch is self.poll_batch and loop.was_left:
+                self._unfinished.pop(loop, None)
+
+    @property
+    def was_left(self) -> bool:
+        """Whether the application has dropped the iterator, as `break` and exceptions do."""
+        return self._iterator() is None
+
+    def rest(self, *, with_current: bool) -> list[Record]:
+        """Return the records that the loop has not reached, perhaps after its current one."""
+        reached = len(self.records) - length_hint(self._flags)
+        start = max(0, reached - 1) if with_current else reached
+        # The application may have put other things into its list.
+        return [one for one in self.records[start:] if isinstance(one, Record)]
 
 
 class PolledRecords(list[Record]):
     """A list whose first iterator leaves out the records that are taken back meanwhile."""
 
     _is_read = False
-    _wanted: bytearray | None = None
-    """A flag for each record, which that iterator reads as it goes."""
+    _skipping: ListLoop | None = None
+
+    def follow(self, poll_batch: PollBatch, unfinished: dict[ListLoop, None]) -> None:
+        """Note the loops over this list in `unfinished`."""
+        self._poll_batch = poll_batch
+        self._unfinished = unfinished
+        poll_batch.records = weakref.ref(self)
 
     def __iter__(self) -> Iterator[Record]:
-        if self._is_read:
-            self._wanted = None
-            return super().__iter__()
+        loop = ListLoop(self._poll_batch, self.copy(), self._unfinished)
+        self._skipping = None if self._is_read else loop
         self._is_read = True
-        self._wanted = bytearray(b"\1") * len(self)
-        return compress(super().__iter__(), chain(self._wanted, repeat(1)))  # it may be extended
+        return loop.start(super().__iter__())
 
     def __getitem__(self, index: Any) -> Any:  # noqa: ANN401 a record or a list of them
-        self._is_read = True
-        self._wanted = None
+        if index not in (0, -1):
+            self._is_read = True
+            self._skipping = None
         return super().__getitem__(index)
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -41,18 +103,19 @@ class PolledRecords(list[Record]):
 
     def skip(self, places: set[tuple[str, int, int]]) -> None:
         """Have the first iterator leave out the records with these topics, partitions, offsets."""
-        if (wanted := self._wanted) is not None:
-            for index, record in zip(range(len(wanted)), self.copy(), strict=False):
+        if (loop := self._skipping) is not None:
+            for index, record in zip(range(len(loop.wanted)), self.copy(), strict=False):
                 is_record = isinstance(record, Record)  # the application may change its list
                 if is_record and (record.topic, record.partition, record.offset) in places:
-                    wanted[index] = 0
+                    loop.wanted[index] = 0
 
 
 def skip_in_polled_lists(taken_back: Iterable[tuple[Block, int]]) -> None:
     """Have the loops over the results of `poll` leave out these records."""
-    places: dict[Any, set[tuple[str, int, int]]] = {}
+    places: dict[PollBatch, set[tuple[str, int, int]]] = {}
     for block, offset in taken_back:
-        places.setdefault(block.poll_batch, set()).add((*block.partition, offset))
+        if block.poll_batch is not None:
+            places.setdefault(block.poll_batch, set()).add((*block.partition, offset))
     for poll_batch, own in places.items():
         if (records := poll_batch.records()) is not None:
             records.skip(own)

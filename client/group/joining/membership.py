@@ -245,11 +245,6 @@ class Member:
         """Whether each partition must be processed one record at a time (`retry_order="block"`)."""
         return self.group_settings.retry_order == "block" and not self.is_shared
 
-    @property
-    def keeps_order(self) -> bool:
-        """Whether a failure takes back later records that the application has polled."""
-        return self.group_settings.retry_order in {"key", "block"} and not self.is_shared
-
     def clear_errors(self) -> None:
         """Forget the errors of earlier subscriptions, because a new one begins."""
         self.failure = None

@@ -114,6 +114,8 @@ class PreviousGrants:
         """One past the highest offset delivered, including from deleted topics of the same name."""
         self.deleted_end = 0
         """One past the highest offset delivered from deleted topics of the same name."""
+        self.withheld_end = 0
+        """Below this offset, a record may have been withheld while later ones were delivered."""
         self._first = 0
         """The first generation of this topic UUID."""
         self._diverged_epochs: set[int] = set()

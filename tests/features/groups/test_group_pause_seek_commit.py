@@ -278,6 +278,7 @@ def test_withdrawn_retry_is_delivered_once_unless_a_commit_skips_it(
         consumer.nack(second)
         assert take(consumer, 1)[0].offset == 1
         consumer.nack(first, delay_ms=600_000)
+        consumer.seek(ZERO, offset)
         consumer.commit({ZERO: offset})
         for expected in range(offset, 3):
             assert [one.offset for one in take(consumer, 1) if consumer.ack(one)] == [expected]

@@ -306,7 +306,7 @@ def test_an_idempotent_handler_that_returns_false_is_retried(broker, producer):
 
 
 def test_commit_during_an_exception_acks_nothing(broker, admin, producer):
-    with Consumer("in", **settings_of(broker)) as consumer, suppress(KeyError):
+    with suppress(KeyError), Consumer("in", **settings_of(broker)) as consumer:
         try:
             until(lambda: consumer.poll(0.1))
             raise KeyError
