@@ -8,6 +8,7 @@ any other. It stays valid until the broker replaces it or gossip forgets the bro
   from when the disk became full.
 - Otherwise it carries the free space above the reserve, rounded down to between 80% and 100% of the
   true value. Small changes therefore do not cause new reports.
+- Its epoch holds what the broker lacks to have twice its reserve (`groups.retention_holds`).
 - A second report carries an error while there is no space even for consumer group logs.
 - A third exists only while the disk is slow or the broker is withdrawn (`health.stall_rules`). Its
   epoch holds the longest recent wait. It has no error.
@@ -15,6 +16,8 @@ any other. It stays valid until the broker replaces it or gossip forgets the bro
 
 from collections.abc import Collection, Mapping
 from typing import Final
+
+from msgspec.structs import replace
 
 from ringlog.broker.peers.gossip import Gossip
 from ringlog.broker.peers.replica_states import (
@@ -52,8 +55,13 @@ class DiskReports:
     def publish(self) -> bool:
         """Gossip any change in this broker's disk space, and return True if the disk is full."""
         is_full = self._space.is_full
-        if is_full != self.is_full(self._broker_id) or not (is_full or self._is_report_current()):
-            self._gossip.set_state(self._full_report() if is_full else self._free_space_report())
+        report = self._reports().get(self._broker_id)
+        is_current = is_full == self.is_full(self._broker_id) and (
+            is_full or self._is_report_current()
+        )
+        if report is None or not is_current:
+            report = self._full_report() if is_full else self._free_space_report()
+        self._gossip.set_state(replace(report, leader_epoch=self._space.lacking_bytes))
         error = self._space.group_log_error()
         if (error is not None) != self.is_full_for_groups(self._broker_id):
             state = ReplicaStatus.READY if error is None else ReplicaStatus.DOWN
@@ -109,6 +117,16 @@ class DiskReports:
         """Return a broker's free bytes above its reserve: 0 if full, None if not reported."""
         row = self._reports().get(broker_id)
         return None if row is None else row.size_bytes
+
+    def lacking_bytes(self, broker_id: int) -> int:
+        """Return how much a broker reports that it must free to have twice its reserve."""
+        row = self._reports().get(broker_id)
+        if row is None:
+            return 0
+        if row.leader_epoch >= 0:
+            return row.leader_epoch
+        # Release 0.12.0 reports only its free space, which can be a fifth below the true value.
+        return max(int(row.error is not None), self._space.reserve_bytes * 4 // 5 - row.size_bytes)
 
     def _reports(self) -> Mapping[int, ReplicaState]:
         return self._gossip.states_of(NO_TOPIC).get(WHOLE_TOPIC, {})

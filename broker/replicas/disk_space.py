@@ -101,6 +101,14 @@ class DiskSpace:
         return max(0, self.free_bytes - self.reserve_bytes)
 
     @property
+    def lacking_bytes(self) -> int:
+        """How much must be freed to have twice the reserve. At least 1 while nothing would fit."""
+        if self._free_bytes is None:
+            return 0
+        is_still_full = self._is_full and not self._good_measurements
+        return max(int(is_still_full), 2 * self.reserve_bytes - self.free_bytes)
+
+    @property
     def free_inodes(self) -> int | None:
         """Estimated free inodes, or None if the file system has no known limit."""
         return None if self._inodes is None else max(0, self._inodes.free - int(self._used_inodes))

@@ -27,10 +27,31 @@ MUTANTS = {
     Mutant(
         "a filling disk releases nothing",
         HOLDS,
-        "self._release(broker.broker_id, lacking_bytes)",
+        "self._release(broker_id, lacking_bytes // shares)",
         "pass",
         seed=1,
     ): "RT2",
+    Mutant(
+        "the pause after a start keeps held records",
+        HOLDS,
+        "now_ms, may_pause=may_pause",
+        "now_ms, may_pause=True",
+        seed=1,
+    ): "RT2",
+    Mutant(
+        "a new leader does not ask about losses",
+        HOLDS,
+        "if not is_answered and partition.is_ready:",
+        "if False:",
+        seed=1,
+    ): "RT5",
+    Mutant(
+        "each leader frees several times the shortage",
+        HOLDS,
+        "lacking_bytes // shares",
+        "lacking_bytes * shares",
+        seed=1,
+    ): "RT6",
     Mutant(
         "a deleted group keeps its hold",
         "broker/groups/state/group.py",

@@ -6,18 +6,24 @@ The default `retention.ms` is two seconds here. Besides the rules of `cluster.wo
 - RT2: A disk is short of space, and expired records are still held.
 - RT3: The status does not name the abandoned group.
 - RT4: Expired records stay, although every remaining group has finished them.
+- RT5: After a restart or a change of leader, the status does not report a group's loss.
+- RT6: A shortage deleted much more than the disk lacked.
 """
 
 import dataclasses
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
 from ringlog.broker.config.topic import SETTINGS
 from ringlog.broker.groups import retention_holds
+from ringlog.client.protocol.health import Problem
 from ringlog.client.protocol.messages import ACKS_ALL
+from ringlog.storage.log import partition_log
+from ringlog.storage.log.retention import MAX_PAUSE_MS
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT
 from ringlog.tools.simulator.cluster.broker_process import (
@@ -28,6 +34,7 @@ from ringlog.tools.simulator.cluster.broker_process import (
 from ringlog.tools.simulator.cluster.faults import FaultInjector
 from ringlog.tools.simulator.cluster.options import Options, Topic, draw_options
 from ringlog.tools.simulator.cluster.world import BOOT_US, RECOVERY_TIMEOUT_US, ClusterWorld
+from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.violation import Violation
 
 TOPIC = "t0"
@@ -40,6 +47,10 @@ STEP_US = 700_000
 FILL_STEP_BYTES = RESERVE_BYTES // 4
 ESTIMATE_BYTES = 64 << 10
 """How far a broker's estimate of its free space can be below the true value."""
+VALUE_BYTES = 200
+SEGMENT_BYTES = 700
+SMALL_SHORTAGE_BYTES = 6_000
+SETTLE_US = 8_000_000
 
 _LEFT_OUT = ("delete-records", "full-disk", "flip", "wall-clock", "compact")
 
@@ -50,11 +61,11 @@ def draw_retention_options(seed: int, without: Collection[str]) -> Options:
     settings = {"retention_check_interval_ms": 500, "disk_check_interval_ms": 300}
     return replace(
         options,
-        topics=(Topic(TOPIC, 2, min(3, options.brokers), {"segment.bytes": "700"}),),
+        topics=(Topic(TOPIC, 2, min(3, options.brokers), {"segment.bytes": str(SEGMENT_BYTES)}),),
         producers=1,
         consumers=0,
         send_ms=100,
-        value_bytes=200,
+        value_bytes=VALUE_BYTES,
         acks=ACKS_ALL,
         # A deletion needs every coordinator, so the ordinary faults are rarer.
         troubles={kind: 3 * ms for kind, ms in options.troubles.items()},
@@ -157,16 +168,14 @@ class RetentionWorld(ClusterWorld):
         disk.capacity_bytes += free_bytes - disk.free_bytes()
 
     def _close_group(self) -> None:
-        """Check RT2 to RT4 in the quiescent cluster."""
+        """Check RT2 to RT6 in the quiescent cluster."""
         self.checker.counts["deleted under faults"] = sum(
             map(self._committed_start, self.partitions)
         )
         replicas = self.topics[TOPIC].partitions
         if self._fill_us is not None:
             self._filling = self.brokers[replicas[0].replicas[0]]
-            self._leave_free(RESERVE_BYTES * 3 // 2)
-            self._await_emptied(self.partitions[:1], "RT2")
-            self._filling.disk.capacity_bytes = CAPACITY_BYTES
+            self._check_shortages()
         elif any(at < self._committed_end(one) for one, at in self._finished[ABANDONED].items()):
             self._advance(SLOW, 1)
             self._repeat(lambda: self._send_offsets(SLOW))
@@ -177,15 +186,60 @@ class RetentionWorld(ClusterWorld):
         self._repeat(lambda: self.admin.delete_group(ABANDONED))
         self._await_emptied(self.partitions, "RT4")
 
-    def _names_abandoned(self) -> bool:
+    def _check_shortages(self) -> None:
+        place = self.partitions[0]
+        with _endless_pause():
+            self._restart_all()
+        self._check_small_shortage()
+        self._leave_free(RESERVE_BYTES * 3 // 2)
+        self._await_emptied([place], "RT2")
+        self._filling.disk.capacity_bytes = CAPACITY_BYTES
+        self._restart_all()
+        if self._finished[ABANDONED][place] < self._committed_start(place):
+            for broker_id in self.topics[TOPIC].partitions[0].replicas[:2]:
+                self._repeat(partial(self.admin.transfer, place, broker_id))
+                self._until(self._reports_loss, RECOVERY_TIMEOUT_US, lambda: "no loss", "RT5")
+
+    def _check_small_shortage(self) -> None:
+        before = sum(map(self._committed_start, self.partitions))
+        self._leave_free(2 * RESERVE_BYTES - SMALL_SHORTAGE_BYTES)
+        self._settle()
+        records = sum(map(self._committed_start, self.partitions)) - before
+        self.checker.counts["deleted for a small shortage"] = records
+        if records * VALUE_BYTES > SMALL_SHORTAGE_BYTES + len(self.brokers) * SEGMENT_BYTES:
+            raise Violation("RT6", f"{records} records went for {SMALL_SHORTAGE_BYTES} bytes")
+
+    def _restart_all(self) -> None:
+        for broker in self.brokers.values():
+            broker.crash(CrashMode.KILL)
+            self.restart(broker)
+        self._settle()
+
+    def _settle(self) -> None:
+        end_us = self.events.now_us + SETTLE_US
+        self._until(lambda: self.events.now_us >= end_us, 2 * SETTLE_US, lambda: "time stands")
+
+    def _problems(self) -> list[Problem]:
         cores = [broker.core for broker in self.brokers.values() if broker.core is not None]
-        return any(repr(ABANDONED) in one.text for core in cores for one in core.holds.problems())
+        return [one for core in cores for one in core.holds.problems()]
+
+    def _names_abandoned(self) -> bool:
+        return any(repr(ABANDONED) in one.text for one in self._problems())
+
+    def _reports_loss(self) -> bool:
+        lost = [one.text for one in self._problems() if one.kind == "retention_overtook"]
+        return any(str(self.partitions[0]) in text for text in lost)
 
     def _await_emptied(self, places: list[TopicPartition], rule: str) -> None:
         def left() -> list[str]:
             return [str(p) for p in places if self._committed_start(p) < self._committed_end(p)]
 
         self._until(lambda: not left(), RECOVERY_TIMEOUT_US, lambda: f"{left()} has records", rule)
+
+
+def _endless_pause() -> AbstractContextManager[object]:
+    """Make the logs that open now pause for an hour, as they do with the real default."""
+    return patch.object(partition_log, "retention_pause", lambda *_: MAX_PAUSE_MS)
 
 
 @contextmanager
