@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
+from prometheus_client import Histogram
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
@@ -18,13 +19,22 @@ _COUNTERS = {
     "records_rejected": "Records that were dead-lettered as invalid or rejected.",
     "fetch_errors": "Failed requests to a partition's leader.",
 }
+_CALL_BUCKETS_S = (0.001, 0.005, 0.025, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 1800)
 
 
 class _WorkerCollector(Collector):
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
+        self._calls = Histogram(
+            f"{_PREFIX}call_seconds",
+            "Durations of the function's calls, including those that failed.",
+            buckets=_CALL_BUCKETS_S,
+            registry=None,
+        )
+        worker.time_calls(self._calls.observe)
 
     def collect(self) -> Iterator[Metric]:
+        yield from self._calls.collect()
         consumer = self._worker.consumer
         if consumer is None:
             return
@@ -32,7 +42,9 @@ class _WorkerCollector(Collector):
         for name, meaning in _COUNTERS.items():
             yield CounterMetricFamily(_PREFIX + name, meaning, getattr(totals, name))
         lag = GaugeMetricFamily(
-            f"{_PREFIX}lag", "Records not yet delivered.", labels=["topic", "partition"]
+            f"{_PREFIX}lag",
+            "At most this many records are not yet delivered.",
+            labels=["topic", "partition"],
         )
         for (topic, partition), records in totals.lag.items():
             lag.add_metric([topic, str(partition)], records)

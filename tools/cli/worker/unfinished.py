@@ -40,34 +40,43 @@ class UnfinishedCalls:
         self._running_threads: set[int] = set()
         self._was_cancelled = False
         self.latest: Call | None = None
+        self.on_duration: Callable[[float], None] | None = None
+        """Gets the seconds that each call took, even if it failed. Any thread may call it."""
+
+    def _note_end(self, call: Call) -> None:
+        if self.on_duration is not None:
+            self.on_duration(time.monotonic() - call.began_s)
 
     def tracking(self, handler: Handler) -> Handler:
         """Wrap a blocking handler."""
 
         def handle(given: Record | list[Record]) -> object:
-            self.latest = Call(given, time.monotonic())
+            call = self.latest = Call(given, time.monotonic())
             self._running_threads.add(threading.get_ident())
             try:
                 return handler(given)
             finally:
                 self._running_threads.discard(threading.get_ident())
+                self._note_end(call)
 
         return handle
 
     def tracking_async(self, handler: Handler) -> Handler:
         """Wrap a handler that may return a coroutine."""
 
-        async def finish(call: Awaitable[object]) -> object:
+        async def finish(call: Call, result: Awaitable[object]) -> object:
             try:
-                return await call
+                return await result
             except asyncio.CancelledError:
                 self._was_cancelled = True
                 raise
+            finally:
+                self._note_end(call)
 
         def handle(given: Record | list[Record]) -> object:
-            self.latest = Call(given, time.monotonic())
+            call = self.latest = Call(given, time.monotonic())
             result = handler(given)
-            return finish(result) if isinstance(result, CoroutineType) else result
+            return finish(call, result) if isinstance(result, CoroutineType) else result
 
         return handle
 
