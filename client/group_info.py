@@ -73,6 +73,8 @@ class GroupMember(msgspec.Struct, frozen=True):
     """The partitions that the member owns. Empty in `shared` mode."""
     idle_ms: int
     """The time since the member's last heartbeat."""
+    is_paused: bool = False
+    """Whether it has paused because every call of its handler fails."""
 
 
 class GroupProgress(msgspec.Struct, frozen=True):
@@ -127,12 +129,20 @@ class GroupProgress(msgspec.Struct, frozen=True):
     """The number of unfinished records among which the group searches for a poison record."""
     gaps: Gaps = ()
     """The ranges of offsets that restores and forced promotions have left unused."""
+    unfinished: int = -1
+    """The broker's count for `lag`, or -1 if it has none."""
+    is_lag_exact: bool = False
+    """False if `lag` is only an upper bound, or unknown."""
+    lag_seconds: float = -1
+    """For how long the oldest unfinished record has been in the cluster, or -1 if unknown."""
 
     @property
     def lag(self) -> int:
-        """The number of records from the committed offset to the end, or -1 if unknown."""
+        """The number of records that the group has yet to finish, or -1 if unknown."""
         if self.high_watermark < 0:
             return -1
+        if self.unfinished >= 0:
+            return self.unfinished
         start = max(self.committed, self.log_start)
         end = self.high_watermark + self.held_back
         return count_records(self.gaps, start, end) if start <= end else end - start
@@ -160,6 +170,9 @@ class GroupProgress(msgspec.Struct, frozen=True):
             row.held_back,
             row.suspects,
             row.gaps,
+            row.unfinished,
+            row.is_exact and row.high_watermark >= 0,
+            row.waited_ms / 1000 if row.waited_ms >= 0 else -1,
         )
 
 
@@ -193,6 +206,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """What to do about `why`."""
     share_auto_offset_reset: str = ""
     """Where Kafka's share consumers start: `earliest` or `latest`. Empty if it does not apply."""
+    catch_up_seconds: float = -1
+    """When the lag will be gone, at the rate of the last half minute. -1 if it is not shrinking."""
 
     @property
     def lag(self) -> int:
@@ -201,6 +216,12 @@ class GroupInfo(msgspec.Struct, frozen=True):
         `health` is not `ok` while any partition's lag is unknown.
         """
         return sum(max(0, row.lag) for row in self.partitions)
+
+    @property
+    def lag_seconds(self) -> float:
+        """The highest `lag_seconds` of the partitions, or -1 if that of any is unknown."""
+        times = [row.lag_seconds for row in self.partitions if row.lag]
+        return -1 if -1 in times else max(times, default=0)
 
     @property
     def unread_topics(self) -> tuple[str, ...]:
@@ -231,6 +252,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
                         for number in owned.partitions
                     ),
                     row.idle_ms,
+                    row.is_paused,
                 )
                 for row in found.members
             ),
@@ -240,6 +262,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
             found.why,
             found.hint,
             share_auto_offset_reset="earliest" if found.share_from_start else default_reset,
+            catch_up_seconds=found.catch_up_ms / 1000 if found.catch_up_ms >= 0 else -1,
         )
 
 

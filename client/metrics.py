@@ -32,9 +32,10 @@ class ConsumerMetrics(msgspec.Struct, frozen=True):
     """A consumer's totals and its lag. `msgspec.structs.asdict` converts it to a dict."""
 
     lag: dict[TopicPartition, int]
-    """The records between each position and the end offset of the partition's last fetch.
+    """The offsets between each position and the end offset of the partition's last fetch.
 
-    A partition is missing until it has been fetched. Empty in `shared` mode.
+    That is an upper bound for the records. A partition is missing until it has been fetched. Empty
+    in `shared` mode.
     """
     records_fetched: int = 0
     """The total number of records received, including prefetched ones and those fetched again."""

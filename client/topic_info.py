@@ -84,10 +84,13 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     """The size of its history in the object store, which includes uploaded local records."""
     gaps: Gaps = ()
     """The ranges of offsets that restores and forced promotions have left unused."""
+    records: int = -1
+    """At most how many records it has, without markers and aborted records. -1 if unknown."""
 
     def records_before(self, offset: int) -> int:
-        """Count the offsets from `log_start` up to `offset`, without the `gaps`."""
-        return count_records(self.gaps, self.log_start, offset)
+        """Return an upper bound for the records from `log_start` up to `offset`."""
+        offsets = count_records(self.gaps, self.log_start, offset)
+        return min(offsets, self.records) if self.records >= 0 else offsets
 
 
 class TopicInfo(msgspec.Struct, frozen=True):

@@ -11,7 +11,7 @@ These functions read the group state and return a response or commands. They sen
   the committed offset. Damage at other offsets does not block the group.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from msgspec.structs import replace
 
@@ -72,9 +72,10 @@ def committed_offsets(
         if ledger.has_offset and (request.topics is None or name in request.topics):
             settled = tuple(ledger.settled.flat()) if request.with_settled else ()
             epoch = _committed_epoch(context, ledger)
-            found.append(
-                CommittedPartition(name, *key, ledger.committed, epoch, ledger.metadata, settled)
-            )
+            row = CommittedPartition(name, *key, ledger.committed, epoch, ledger.metadata, settled)
+            if request.with_settled:
+                row.rewinds = ledger.rewinds
+            found.append(row)
     return FetchCommittedResponse(found)
 
 
@@ -138,11 +139,10 @@ def describe(
         )
     topics = context.topics()
     rows = [
-        _partition(context, group_id, group, (topics[name].topic_uuid, number))
-        for name in {*group.first_seen, *group.topic_names()} & topics.keys()
-        for number in range(topics[name].partitions)
+        row
+        for name in sorted({*group.first_seen, *group.topic_names()} & topics.keys())
+        for row in _partitions(context, group_id, group, name)
     ]
-    rows.sort(key=lambda row: (row.topic, row.partition))
     if health.state != "stuck":
         health = _damage_health(context, rows) or health
     return DescribeGroupResponse(
@@ -150,7 +150,7 @@ def describe(
         heartbeats.reconciler.state,
         group.settings.wire(),
         [
-            _member(context, group, member_id, member, heartbeats.idle_ms(member_id))
+            _member(context, heartbeats, member_id, member)
             for member_id, member in sorted(group.membership.members.items())
         ],
         rows,
@@ -167,6 +167,8 @@ def _damage_health(context: CoordinatorContext, rows: Sequence[GroupPartition]) 
 
     Members learn of both from the partition's leader.
     """
+    if not context.ends.has_trouble:
+        return None
     found = (context.ends.damage_at((row.topic_uuid, row.partition), row.committed) for row in rows)
     waits = None
     for error in filter(None, found):
@@ -208,49 +210,68 @@ def _first_report(state: str, group: Group, reports: list[tuple[str, str, str]])
 
 
 def _member(
-    context: CoordinatorContext, group: Group, member_id: str, member: Member, idle_ms: int
+    context: CoordinatorContext, heartbeats: HeartbeatHandler, member_id: str, member: Member
 ) -> MemberDescription:
     owned: dict[bytes, list[int]] = {}
     for topic_uuid, number in sorted(member.owned):
         owned.setdefault(topic_uuid, []).append(number)
     sets = [
-        PartitionSet(_name_of(context, group, topic_uuid), topic_uuid, numbers)
+        PartitionSet(_name_of(context, heartbeats.group, topic_uuid), topic_uuid, numbers)
         for topic_uuid, numbers in owned.items()
     ]
     return MemberDescription(
-        member_id, member.client_id, member.epoch, list(member.topics), sets, idle_ms
+        member_id,
+        member.client_id,
+        member.epoch,
+        list(member.topics),
+        sets,
+        heartbeats.idle_ms(member_id),
+        is_paused=member_id in heartbeats.paused,
     )
 
 
-def _partition(
-    context: CoordinatorContext, group_id: str, group: Group, key: PartitionKey
-) -> GroupPartition:
-    ledger = group.ledger(key)
-    ends = context.ends_for(ledger)
-    failure, hint = _partition_problem(context, group_id, key, ledger)
-    name = _name_of(context, group, key[0])
-    return GroupPartition(
-        name,
-        *key,
-        owner=group.membership.owners.get(key, ""),
-        committed=max(0, ledger.committed) if group.is_added_later(name, key) else ledger.committed,
-        leader_epoch=ledger.leader_epoch,
-        metadata=ledger.metadata,
-        log_start=NO_OFFSET if ends is None else ends.log_start,
-        high_watermark=NO_OFFSET if ends is None else ends.high_watermark,
-        unsettled=ledger.unsettled_ranges,
-        retrying=sum(end - start for start, end, one in ledger.retries if one.attempt > 1),
-        parking=ledger.parking.record_count,
-        parked=ledger.parked,
-        lost=ledger.lost,
-        trouble=failure,
-        hint=for_group(hint, group_id),
-        rejected=ledger.rejected,
-        rewound=ledger.rewound,
-        held_back=context.ends.held_back(key),
-        suspects=_count_suspects(ledger),
-        gaps=context.gaps(name, key[1]),
-    )
+def _partitions(
+    context: CoordinatorContext, group_id: str, group: Group, name: str
+) -> Iterator[GroupPartition]:
+    """Describe the partitions of a topic. There may be thousands, so the usual case does little."""
+    shape = context.topics()[name]
+    gaps = context.topic_gaps(name)
+    for number in range(shape.partitions):
+        key = (shape.topic_uuid, number)
+        ledger = group.ledger(key)
+        ends = context.ends_for(ledger)
+        row = GroupPartition(
+            name,
+            shape.topic_uuid,
+            number,
+            owner=group.membership.owners.get(key, ""),
+            committed=ledger.committed,
+            leader_epoch=ledger.leader_epoch,
+            metadata=ledger.metadata,
+            log_start=NO_OFFSET if ends is None else ends.log_start,
+            high_watermark=NO_OFFSET if ends is None else ends.high_watermark,
+            unsettled=ledger.unsettled_ranges,
+            retrying=0,
+            parking=0,
+            parked=ledger.parked,
+            lost=ledger.lost,
+            trouble="",
+            hint="",
+            rejected=ledger.rejected,
+            rewound=ledger.rewound,
+            held_back=context.ends.held_back(key),
+            suspects=_count_suspects(ledger) if ledger.careful_until > ledger.committed else 0,
+            gaps=gaps.get(number, ()),
+        )
+        if row.committed < 0 and group.is_added_later(name, key):
+            row.committed = 0
+        if row.unsettled:
+            row.retrying = sum(end - start for start, end, one in ledger.retries if one.attempt > 1)
+            row.parking = ledger.parking.record_count
+        if row.unsettled or context.ends.has_trouble:
+            row.trouble, hint = _partition_problem(context, group_id, key, ledger)
+            row.hint = for_group(hint, group_id)
+        yield row
 
 
 def _count_suspects(ledger: Ledger) -> int:

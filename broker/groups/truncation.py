@@ -17,7 +17,7 @@ import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.context import CoordinatorContext, Send
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import OffsetCommitted, Settled
@@ -90,12 +90,14 @@ class TruncationHandler:
 
         self._context.ends.when_known(asked, known)
 
-    def reply_to_read(self, reply: Reply, make: Callable[[], Message]) -> None:
+    def reply_to_read(
+        self, reply: Reply, make: Callable[[], Message], send: Send | None = None
+    ) -> None:
         """Reply to a read-only request after confirming leadership and checking for truncation."""
 
         def answer() -> None:
             del self._waiting[reply]
-            self._context.reply_with(reply, make)
+            self._context.reply_with(reply, make, send)
 
         # Confirm leadership first, because unwatched offsets stay cached only while `answer` runs.
         def confirmed(error: BrokerError | None) -> None:

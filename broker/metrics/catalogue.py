@@ -95,11 +95,10 @@ METRICS = {
     # Groups
     "group_members": Definition("Members of the group.", ("group",)),
     "group_paused_members": Definition("Members that have paused after failures.", ("group",)),
-    "group_lag_records": Definition("Records from the committed offset to the end.", _GROUP_TOPIC),
-    "group_lag_seconds": Definition("Age of the oldest unfinished record.", _GROUP_TOPIC),
-    "group_unacked_records": Definition(
-        "The lag without the records that were finished out of order.", _GROUP_TOPIC
-    ),
+    "group_lag_records": Definition("Records that the group has yet to finish.", _GROUP_TOPIC),
+    "group_lag_seconds": Definition("Time since the oldest of them arrived.", _GROUP_TOPIC),
+    "group_unacked_records": Definition("The same as `group_lag_records`.", _GROUP_TOPIC),
+    "group_unknown_partitions": Definition("Partitions whose lag is unknown.", _GROUP_TOPIC),
     "group_retrying_records": Definition("Failed records that will be retried.", _GROUP_TOPIC),
     "group_lost_records_total": Definition(
         "Records that were deleted before the group finished them.", _GROUP_TOPIC

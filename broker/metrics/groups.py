@@ -2,11 +2,8 @@
 
 Each series comes from one broker. A group's coordinator reports its progress, and the coordinator
 of its redrive group reports its pending dead letters, because that group records which of them were
-redriven. A partition whose leader cannot be reached is left out of the sums.
-
-The lag in seconds needs the timestamp of the record at the committed offset, so a scrape fetches
-one batch from each lagging partition, up to `MAX_READS`. A timestamp is remembered until the
-committed offset moves, so a stuck group costs no further reads.
+redriven. A partition whose leader cannot be reached is left out of the sums, and counted in
+`group_unknown_partitions`. A lag of 0 is reported only if it holds for every partition.
 """
 
 from collections import Counter
@@ -22,26 +19,19 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.metrics.catalogue import Sample
 from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.client.admin.dead_letter_topic import DeadLetterTopic, RedrivenOffsets
-from ringlog.client.network.partition_read import partition_read
-from ringlog.client.network.requests import Response
-from ringlog.client.protocol.groups import coordinator_partition
-from ringlog.client.protocol.messages import FetchPartition, FetchResponse
-from ringlog.client.protocol.offset_gaps import Gaps, count_records, gaps_within
+from ringlog.client.fetch.record_counts import count_offsets
+from ringlog.client.protocol.groups import Rewinds, coordinator_partition
+from ringlog.client.protocol.offset_gaps import Gaps
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
+from ringlog.client.protocol.record_counts import CountedPartition, RecordCount
 from ringlog.registry.model import TopicInfo, TopicState
-from ringlog.storage.records.batch import iter_batches
 
 MAX_SERIES_PER_METRIC = 2_000
 """Limit for each group metric on one broker. Groups with members go first, then high values."""
 
-MAX_READS = 64
-"""Batches that one scrape may fetch. Groups with members go first, then the longest unread."""
-
-MAX_READ_BYTES = 1 << 20
-"""The size of the last read that looks for a record behind a gap."""
-READ_TIMEOUT_MS = 1_000
-_FAILED = -2
-"""In place of a timestamp, if the read failed."""
+COUNTED_AT_ONCE = 500
+COUNT_TIMEOUT_MS = 3_000
+"""After this time a scrape makes do with offsets, so that a leader that hangs cannot fail it."""
 
 _Labels = tuple[str, ...]
 
@@ -56,23 +46,15 @@ class _Progress(NamedTuple):
     is_redrive: bool
     is_unread: bool = False
     """True if it has an offset but no subscriber. The coordinator then does not count losses."""
-    is_shared: bool = False
     is_idle: bool = False
     """True for an idle group, of which only the losses are reported."""
     gaps: Gaps = ()
+    rewinds: Rewinds = ()
 
     def count_unfinished(self, start: int, end: int) -> int:
-        """Return the number of unfinished records in [start, end)."""
-        count = self.finished.count_pending
-        return count(start, end) - sum(count(*gap) for gap in gaps_within(self.gaps, start, end))
-
-
-class _Oldest(NamedTuple):
-    """A group's oldest unfinished record in a partition, as it was last read."""
-
-    offset: int = -1
-    timestamp_ms: int = -1
-    read_ms: int = 0
+        """Return the number of unfinished offsets in [start, end)."""
+        start = max(start, self.finished.committed)
+        return count_offsets(start, end, self.finished.settled, self.gaps)
 
 
 class GroupSampler:
@@ -87,7 +69,6 @@ class GroupSampler:
         self._context = context
         self._coordinators = coordinators
         self._reactor = reactor
-        self._oldest: dict[tuple[_Labels, Key], _Oldest] = {}
 
     def samples(self) -> list[Sample]:
         """Return the samples of all group metrics. Blocks the calling thread."""
@@ -99,32 +80,25 @@ class GroupSampler:
         rows = self._reactor.scan(self._scan(add))
         asked = {row.key: row.topic for row in rows}
         ends: Mapping[Key, Ends | None] = self._reactor.call(partial(self._look_up_ends, asked))
-        oldest: list[tuple[_Progress, int]] = []
+        lagging: list[tuple[_Progress, Ends]] = []
         for row in rows:
-            if (found := ends.get(row.key)) is None:
+            found = ends.get(row.key)
+            if not (row.is_redrive or row.is_idle):
+                add("group_unknown_partitions", row.labels, found is None)
+            if found is None:
                 continue
-            unfinished = row.count_unfinished(*found)
             if row.is_redrive:
-                add("dead_letters_pending", row.labels, unfinished)
+                add("dead_letters_pending", row.labels, row.count_unfinished(*found))
                 continue
-            start = max(row.finished.committed, found.log_start)
             if row.is_unread:
-                add("group_lost_records_total", row.labels, row.count_unfinished(0, start))
-            if row.is_idle:
-                continue
-            add(
-                "group_lag_records",
-                row.labels,
-                count_records(row.gaps, start, found.high_watermark),
-            )
-            add("group_unacked_records", row.labels, unfinished)
-            if unfinished:
-                oldest.append((row, start))
+                lost = row.count_unfinished(0, found.log_start)
+                add("group_lost_records_total", row.labels, lost)
+            if not row.is_idle:
+                add("group_lag_records", row.labels, 0)
+                if row.count_unfinished(*found):
+                    lagging.append((row, found))
+        self._add_lag(lagging, totals)
         live = {labels[0] for labels, count in totals.get("group_members", {}).items() if count}
-        ages_ms = self._ages_ms(oldest, live)
-        for labels, lag in totals.get("group_lag_records", {}).items():
-            if labels in ages_ms or not lag:
-                add("group_lag_seconds", labels, ages_ms.get(labels, 0))
         samples = [
             Sample(name, value / 1000 if name.endswith("_seconds") else value, labels)
             for name, values in totals.items()
@@ -177,85 +151,64 @@ class GroupSampler:
 
         tracker.when_known(asked, lambda: done({key: whole(key) for key in asked}))
 
-    def _read_timestamps(
-        self, wanted: Sequence[tuple[_Progress, int]], done: Callable[[Mapping[int, int]], None]
+    def _count(
+        self,
+        asked: Mapping[str, Sequence[CountedPartition]],
+        done: Callable[[Mapping[str, Sequence[RecordCount | None]]], None],
     ) -> None:
-        """Pass `done` the timestamp at each offset, by index in `wanted`, or -1 or `_FAILED`."""
-        found: dict[int, int] = {}
+        """Pass `done` the leaders' counts for the rows of each group."""
+        coordinator = next(iter(self._coordinators().values()), None)
+        counts: dict[str, Sequence[RecordCount | None]] = {}
 
-        def read(index: int, offset: int, max_bytes: int, *, uncommitted: bool = False) -> None:
-            row = wanted[index][0]
-            where = FetchPartition(row.topic, *row.key, offset, max_bytes)
-            if row.is_shared and max_bytes == 1 and not uncommitted:
-                where.ranges = ((offset, offset + 1),)  # the leader has cached this batch
-            route, request = partition_read(where)
-            request.uncommitted = uncommitted
-            self._context.internal_client.request(
-                route,
-                request,
-                timeout_ms=READ_TIMEOUT_MS,
-                on_done=partial(answered, index, offset, max_bytes),
-            )
+        def counted(group_id: str, found: Sequence[RecordCount | None]) -> None:
+            counts[group_id] = found
+            if len(counts) == len(asked):
+                done(counts)
 
-        def answered(index: int, offset: int, max_bytes: int, response: Response) -> None:
-            body = response.body
-            if (
-                isinstance(body, FetchResponse)
-                and body.results[0].held_back
-                and not response.frames
-            ):
-                read(index, offset, 1, uncommitted=True)  # its response holds nothing back
-                return
-            has_batch = isinstance(response.body, FetchResponse) and response.frames
-            headers = [one for _, one in iter_batches(response.frames[0])] if has_batch else []
-            first = next((one for one in headers if not (one.is_empty or one.is_control)), None)
-            if headers and first is None and max_bytes < MAX_READ_BYTES:
-                read(index, headers[-1].next_offset, 1024 * max_bytes)  # as after a transaction
-                return
-            if not isinstance(body, FetchResponse) or body.results[0].error is not None:
-                found[index] = _FAILED
+        for group_id, rows in asked.items():
+            if coordinator is None:
+                counted(group_id, [None] * len(rows))
             else:
-                found[index] = -1 if first is None else first.base_timestamp
-            if len(found) == len(wanted):
-                done(found)
-
-        for index, (_, offset) in enumerate(wanted):
-            read(index, offset, 1)
+                coordinator.count_lag(group_id, rows, partial(counted, group_id))
 
     # -- on the scrape's thread
 
-    def _ages_ms(self, oldest: list[tuple[_Progress, int]], live: set[str]) -> dict[_Labels, int]:
-        """Return the age of the oldest of these records for each group and topic, where known."""
-        known = self._oldest = {
-            (row.labels, row.key): self._oldest.get((row.labels, row.key), _Oldest())
-            for row, _ in oldest
-        }
-        moved = [(row, at) for row, at in oldest if known[row.labels, row.key].offset != at]
-        # Break ties by partition number, so that one large group does not use up all reads.
-        moved.sort(key=lambda one: (known[one[0].labels, one[0].key].read_ms, one[0].key[1]))
-        # Groups without members keep a few reads, because one whose consumers died needs an age.
-        of_live = [one for one in moved if one[0].labels[0] in live]
-        of_empty = [one for one in moved if one[0].labels[0] not in live]
-        reserved = MAX_READS // 8
-        moved = [*of_empty[:reserved], *of_live, *of_empty[reserved:]]
-        now_ms = self._context.runtime.now_ms()
-        if wanted := moved[:MAX_READS]:
-            read: Mapping[int, int] = self._reactor.call(partial(self._read_timestamps, wanted))
-            for index, (row, offset) in enumerate(wanted):
-                timestamp_ms = read[index]
-                at = offset if timestamp_ms >= 0 else -1  # so that a failed read is repeated
-                if timestamp_ms == _FAILED:
-                    # An outage of the object store stops the group too, and must not hide its lag.
-                    timestamp_ms = known[row.labels, row.key].timestamp_ms
-                known[row.labels, row.key] = _Oldest(at, timestamp_ms, now_ms)
-        ages_ms: dict[_Labels, int] = {}
-        for row, offset in oldest:
-            last = known[row.labels, row.key]
-            if last.timestamp_ms >= 0:
-                # If the group has moved on and this scrape could not read again, keep the last age.
-                age_ms = (now_ms if last.offset == offset else last.read_ms) - last.timestamp_ms
-                ages_ms[row.labels] = max(ages_ms.get(row.labels, 0), age_ms)
-        return ages_ms
+    def _add_lag(
+        self, lagging: Sequence[tuple[_Progress, Ends]], totals: dict[str, Counter[_Labels]]
+    ) -> None:
+        records = totals.setdefault("group_lag_records", Counter())
+        waited_ms: Counter[_Labels] = Counter()
+        for (row, ends), count in zip(lagging, self._counts(lagging), strict=True):
+            records[row.labels] += row.count_unfinished(*ends) if count is None else count.records
+            if count is not None and count.records and count.waited_ms >= 0:
+                waited_ms[row.labels] = max(waited_ms[row.labels], count.waited_ms)
+        for labels in [labels for labels, lag in records.items() if not lag]:
+            if totals["group_unknown_partitions"][labels]:
+                del records[labels]
+            else:
+                waited_ms[labels] = 0
+        totals["group_lag_seconds"] = waited_ms
+        totals["group_unacked_records"] = records
+
+    def _counts(self, lagging: Sequence[tuple[_Progress, Ends]]) -> Iterator[RecordCount | None]:
+        """Yield each row's count. The rows of a group are consecutive."""
+        monotonic_ms = self._context.runtime.monotonic_ms
+        end_ms = monotonic_ms() + COUNT_TIMEOUT_MS
+        for first in range(0, len(lagging), COUNTED_AT_ONCE):
+            part = lagging[first : first + COUNTED_AT_ONCE]
+            if monotonic_ms() > end_ms:
+                yield from [None] * len(part)
+                continue
+            asked: dict[str, list[CountedPartition]] = {}
+            for row, (log_start, end) in part:
+                start = max(log_start, row.finished.committed)
+                finished = tuple(row.finished.settled)
+                one = CountedPartition(row.topic, *row.key, start, end, finished, row.rewinds)
+                asked.setdefault(row.labels[0], []).append(one)
+            counts: Mapping[str, Sequence[RecordCount | None]]
+            counts = self._reactor.call(partial(self._count, asked))
+            for group_id in asked:
+                yield from counts[group_id]
 
 
 def _kept(values: Counter[_Labels], live: set[str]) -> list[tuple[_Labels, int]]:
@@ -301,7 +254,6 @@ def _group_progress(
             add("group_lost_records_total", labels, ledger.lost)
             add("dead_letters_total", labels, ledger.parked)
             is_unread = ledger.has_offset and name not in subscribed
-            is_shared = group.settings.group_mode == "shared"
             yield _Progress(
                 labels,
                 name,
@@ -309,7 +261,7 @@ def _group_progress(
                 _finished(ledger),
                 is_redrive=False,
                 is_unread=is_unread,
-                is_shared=is_shared,
+                rewinds=ledger.rewinds,
                 gaps=coordinator.gaps(name, number),
             )
 

@@ -38,6 +38,11 @@ from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_name_for_broker
+from ringlog.client.protocol.record_counts import (
+    CountRecordsRequest,
+    CountRecordsResponse,
+    RecordCount,
+)
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.retention import SlowestGroupsRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
@@ -244,6 +249,9 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.FetchRequest: Permission(
         per_partition=PerPartition(READ, m.FetchResponse, partial(m.FetchResult, -1, -1, -1)),
         waits=True,
+    ),
+    CountRecordsRequest: Permission(
+        per_partition=PerPartition(DESCRIBE, CountRecordsResponse, RecordCount.failed)
     ),
     m.ListOffsetsRequest: Permission(
         per_partition=PerPartition(

@@ -131,6 +131,7 @@ class AsyncAdmin(NotCopyable):
     create_topic = _async_method(Admin.create_topic)
     list_topics = _async_method(Admin.list_topics)
     describe_topic = _async_method(Admin.describe_topic)
+    count_records = _async_method(Admin.count_records)
     alter_topic = _async_method(Admin.alter_topic)
     delete_topic = _async_method(Admin.delete_topic)
     add_partitions = _async_method(Admin.add_partitions)

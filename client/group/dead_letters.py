@@ -20,11 +20,10 @@ from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.record import Record
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.lazy import LazyRecords
-from ringlog.storage.records.one_group import FAILED_AT_HEADER, ONE_GROUP_EPOCH, only_group
+from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, failed_at, is_rewound, only_group
 
 AUTO = "auto"
 VISIBILITY_CHECKS = 100
-_MAX_OFFSET_DIGITS = 19
 
 
 def is_for_other_group(
@@ -38,10 +37,7 @@ def is_for_other_group(
 
 def is_repeat(copy: Record, rewinds: Rewinds) -> bool:
     """Return True if one of a group's rewinds covers both a one-group copy and its original."""
-    text = (dict(copy.headers).get(FAILED_AT_HEADER) or b"") if rewinds else b""
-    if not text.isdigit() or len(text) > _MAX_OFFSET_DIGITS:
-        return False
-    return any(start <= int(text) < stop and copy.offset < end for start, stop, end in rewinds)
+    return bool(rewinds) and is_rewound(copy.offset, failed_at(copy.headers), rewinds)
 
 
 def prepare_dead_letter_topic(

@@ -77,3 +77,4 @@ class ApiKey(enum.IntEnum):
     CHANGE_HISTORY = 74
     FORGET_TOPIC = 75
     SLOWEST_GROUPS = 76
+    COUNT_RECORDS = 77

@@ -35,6 +35,8 @@ class DescribeGroupRequest(Message):
     """Describe a group's settings, members and progress."""
 
     group_id: str
+    with_lag: bool = False
+    """Ask the leaders how many records the unfinished offsets hold."""
 
 
 class MemberDescription(Message):
@@ -47,6 +49,8 @@ class MemberDescription(Message):
     owned: list[PartitionSet]
     idle_ms: Int64
     """Time since the last heartbeat."""
+    is_paused: bool = False
+    """Whether it has paused after failures."""
 
 
 class GroupPartition(Message):
@@ -84,6 +88,12 @@ class GroupPartition(Message):
     """Unfinished records among which the group searches for a poison record."""
     gaps: tuple[tuple[Int64, Int64], ...] = ()
     """The ranges of offsets that restores and forced promotions have left unused."""
+    unfinished: Int64 = -1
+    """The records that the group has yet to finish, if `with_lag` was set."""
+    is_exact: bool = False
+    """False if `unfinished` is only an upper bound."""
+    waited_ms: Int64 = -1
+    """The time since the oldest of those records arrived."""
 
 
 class DescribeGroupResponse(Message):
@@ -101,6 +111,8 @@ class DescribeGroupResponse(Message):
     hint: str
     share_from_start: bool = False
     """As in `AlterGroupRequest`."""
+    catch_up_ms: Int64 = -1
+    """With `with_lag`, when the lag will be gone at its present rate. -1 if it is not shrinking."""
 
 
 class AlterGroupRequest(Message):

@@ -473,6 +473,8 @@ class CommittedPartition(Message):
     metadata: str
     settled: tuple[Int64, ...] = ()
     """Flat finished ranges above `offset`, if `with_settled` was set."""
+    rewinds: Rewinds = ()
+    """Which redriven copies the group skips, if `with_settled` was set."""
 
 
 class FetchCommittedRequest(Message):

@@ -32,9 +32,23 @@ def plural(count: int, noun: str) -> str:
 
 
 def waiting_partitions(group: GroupInfo) -> list[GroupProgress]:
-    """Return the partitions with records that the group's members could process now."""
-    read = {topic for member in group.members for topic in member.topics}
-    return [row for row in group.partitions if row.topic in read and row.lag > row.held_back]
+    """Return the partitions with records that the group's members could process now.
+
+    A member that has paused says why, so its partitions are not among them.
+    """
+    active = [member for member in group.members if not member.is_paused]
+    paused = {member.member_id for member in group.members if member.is_paused}
+    read = {topic for member in active for topic in member.topics}
+    return [
+        row
+        for row in group.partitions
+        if row.topic in read and row.owner not in paused and has_readable_lag(row)
+    ]
+
+
+def has_readable_lag(row: GroupProgress) -> bool:
+    """Return True if a partition's lag is not only records that wait for a transaction."""
+    return row.lag > 0 and max(row.committed, row.log_start) < row.high_watermark
 
 
 def diagnose(

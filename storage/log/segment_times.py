@@ -36,6 +36,8 @@ class SegmentTimes(msgspec.Struct, frozen=True):
     created_ms: int
     appended_ms: int
     """A time at which the segment already had these contents."""
+    arrivals: tuple[_Number, ...] = ()
+    """`Arrivals.flat` of the whole log. Release 0.12.0 ignores it, and does not write it."""
 
     @classmethod
     def of(cls, segment: Segment, now_ms: int) -> "SegmentTimes":

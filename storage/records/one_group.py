@@ -16,6 +16,7 @@ FAILED_AT_HEADER: Final = "ringlog.redrive.offset"
 """The offset of the record that failed, if the copy is known to be in the same log."""
 ADDED_BYTES: Final = 2_048
 """By how much a copy may exceed `max.message.bytes`. That covers all headers of a redrive."""
+_MAX_OFFSET_DIGITS: Final = 19
 
 
 def size_limit(header: BatchHeader, max_batch_bytes: int) -> int:
@@ -30,3 +31,14 @@ def only_group(header: BatchHeader, headers: Iterable[tuple[str, bytes | None]])
     `headers` are those of any record in the batch.
     """
     return dict(headers).get(ONE_GROUP_HEADER) if header.producer_epoch == ONE_GROUP_EPOCH else None
+
+
+def failed_at(headers: Iterable[tuple[str, bytes | None]]) -> int:
+    """Return the offset of a copy's original, or -1 if it is not known to be in the same log."""
+    text = dict(headers).get(FAILED_AT_HEADER) or b""
+    return int(text) if text.isdigit() and len(text) <= _MAX_OFFSET_DIGITS else -1
+
+
+def is_rewound(offset: int, original: int, rewinds: Iterable[tuple[int, int, int]]) -> bool:
+    """Return True if one of a group's rewinds covers both the copy at `offset` and its original."""
+    return any(start <= original < stop and offset < end for start, stop, end in rewinds)

@@ -85,6 +85,26 @@ def test_work_queue_with_different_versions(old_side, release, tmp_path):
         broker.stop()
 
 
+def test_a_broker_that_cannot_count_records_gives_upper_bounds(release, tmp_path):
+    broker = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
+    broker.start()
+    try:
+        with Admin(broker.address) as admin:
+            admin.create_topic("t", partitions=1)
+            admin.reset_group("g", "t", "earliest", create=True)
+            with BatchProducer(broker.address) as producer:
+                for _ in range(3):
+                    producer.send("t", b"x")
+            (row,) = admin.describe_group("g").partitions
+            assert (row.lag, row.is_lag_exact, row.lag_seconds) == (3, False, -1)
+            count = admin.count_records(admin.describe_topic("t"), {0: (1, 3)})[0]
+            assert (count.records, count.is_exact) == (2, False)
+        with Consumer("t", group_id="g", bootstrap_servers=broker.address) as consumer:
+            assert sum(consumer.lag().values()) == 3
+    finally:
+        broker.stop()
+
+
 def wait_until(condition, what):
     deadline = time.monotonic() + 90
     while not condition():

@@ -47,7 +47,7 @@ def ask_each(ask: Callable[[str], T], names: Sequence[str]) -> dict[str, T]:
 
 
 def records_in(topic: TopicInfo) -> int | None:
-    """Count a topic's records by their offsets. Return None if a partition is unavailable."""
+    """Count a topic's records. Return None if a partition is unavailable."""
     if any(row.log_start < 0 for row in topic.partitions):
         return None
     return sum(row.records_before(row.high_watermark + row.held_back) for row in topic.partitions)

@@ -20,6 +20,7 @@ from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.rights_hints import needing
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of, unambiguous_time
+from ringlog.services.console.lag_text import catch_up_text, records_text, seconds_text
 from ringlog.storage.shell import shell_command
 from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.confirmation import confirm, must_confirm, yes_option
@@ -122,10 +123,11 @@ def describe(
 ) -> None:
     """Show the members, lag, settings and problems of GROUP_ID.
 
-    `lag` is the number of records from the committed offset to the end. These columns appear only
-    when they are non-zero:
+    `lag` is the number of records that the group has yet to finish. These columns appear only when
+    they are non-zero:
 
     \b
+    - `oldest`: how long the oldest of those records has waited.
     - `waiting`: acked ranges and retries after an older unacked record.
     - `retrying`: records waiting for another attempt.
     - `suspects`: records that may have crashed a consumer, and are tried alone.
@@ -368,14 +370,21 @@ def _print_progress(found: GroupInfo) -> None:
 
 
 def _print_document(found: GroupInfo) -> None:
-    derived = {"lag": found.lag, "unread_topics": list(found.unread_topics)}
+    derived = {
+        "lag": found.lag,
+        "lag_seconds": found.lag_seconds,
+        "unread_topics": list(found.unread_topics),
+    }
     print_json({**msgspec.to_builtins(found), **derived})
 
 
 def _title(found: GroupInfo) -> str:
     members = counted(len(found.members), "member")
-    more = " or more" if any(row.lag < 0 for row in found.partitions) else ""
-    return f"{found.group_id}: {found.state}, {members}, lag {found.lag}{more}, {found.health}"
+    lag = records_text(found.partitions, spec="")
+    title = f"{found.group_id}: {found.state}, {members}, lag {lag}, {found.health}"
+    if found.lag and found.catch_up_seconds >= 0:
+        return f"{title}, caught up in {catch_up_text(found)}"
+    return title
 
 
 def _progress(found: GroupInfo) -> tuple[list[str], list[list[object]]]:
@@ -388,7 +397,12 @@ def _progress(found: GroupInfo) -> tuple[list[str], list[list[object]]]:
         [*_row(row), *(numbers[place] for place in shown)]
         for row, numbers in zip(found.partitions, rare, strict=True)
     ]
-    return [*_COLUMNS, *(_OPTIONAL_COLUMNS[place] for place in shown)], rows
+    columns = [*_COLUMNS, *(_OPTIONAL_COLUMNS[place] for place in shown)]
+    if found.lag:
+        columns.append("oldest")
+        for cells, row in zip(rows, found.partitions, strict=True):
+            cells.append(seconds_text(row.lag_seconds) if row.lag else "-")
+    return columns, rows
 
 
 def _row(row: GroupProgress) -> list[object]:

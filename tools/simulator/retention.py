@@ -47,8 +47,6 @@ STEP_US = 700_000
 FILL_STEP_BYTES = RESERVE_BYTES // 4
 ESTIMATE_BYTES = 64 << 10
 """How far a broker's estimate of its free space can be below the true value."""
-VALUE_BYTES = 200
-SEGMENT_BYTES = 700
 SMALL_SHORTAGE_BYTES = 6_000
 SETTLE_US = 8_000_000
 
@@ -61,11 +59,11 @@ def draw_retention_options(seed: int, without: Collection[str]) -> Options:
     settings = {"retention_check_interval_ms": 500, "disk_check_interval_ms": 300}
     return replace(
         options,
-        topics=(Topic(TOPIC, 2, min(3, options.brokers), {"segment.bytes": str(SEGMENT_BYTES)}),),
+        topics=(Topic(TOPIC, 2, min(3, options.brokers), {"segment.bytes": "700"}),),
         producers=1,
         consumers=0,
         send_ms=100,
-        value_bytes=VALUE_BYTES,
+        value_bytes=200,
         acks=ACKS_ALL,
         # A deletion needs every coordinator, so the ordinary faults are rarer.
         troubles={kind: 3 * ms for kind, ms in options.troubles.items()},
@@ -201,13 +199,19 @@ class RetentionWorld(ClusterWorld):
                 self._until(self._reports_loss, RECOVERY_TIMEOUT_US, lambda: "no loss", "RT5")
 
     def _check_small_shortage(self) -> None:
-        before = sum(map(self._committed_start, self.partitions))
+        before_bytes = sum(self._segment_sizes())
+        largest_bytes = max(self._segment_sizes())
         self._leave_free(2 * RESERVE_BYTES - SMALL_SHORTAGE_BYTES)
         self._settle()
-        records = sum(map(self._committed_start, self.partitions)) - before
-        self.checker.counts["deleted for a small shortage"] = records
-        if records * VALUE_BYTES > SMALL_SHORTAGE_BYTES + len(self.brokers) * SEGMENT_BYTES:
-            raise Violation("RT6", f"{records} records went for {SMALL_SHORTAGE_BYTES} bytes")
+        deleted_bytes = before_bytes - sum(self._segment_sizes())
+        if deleted_bytes > SMALL_SHORTAGE_BYTES + len(self.partitions) * largest_bytes:
+            raise Violation("RT6", f"{deleted_bytes} bytes went for {SMALL_SHORTAGE_BYTES}")
+
+    def _segment_sizes(self) -> Iterator[int]:
+        assert self._filling.core is not None
+        for slot in self._filling.core.partitions.topics[TOPIC].slots.values():
+            if slot.partition is not None:
+                yield from (one.size_bytes for one in slot.partition.log.segments())
 
     def _restart_all(self) -> None:
         for broker in self.brokers.values():

@@ -29,7 +29,6 @@ from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.messages import (
     Done,
 )
-from ringlog.client.protocol.offset_gaps import count_records
 from ringlog.registry.access import Operation, Resource
 
 UNKNOWN_LAG = -1
@@ -125,25 +124,13 @@ async def describe_offsets(
 
 
 async def _lags(call: Call, group_id: str) -> dict[tuple[str, int], int]:
-    """Return the number of unfinished offsets in each partition whose leader has reported its end.
-
-    Offsets that were finished out of order do not count (KIP-1226). Those that wait for a
-    transaction do.
-    """
+    """Return the number of unfinished records in each partition whose lag is known (KIP-1226)."""
     lags = {}
     with suppress(BrokerError, Refused):  # the group does not exist, or its coordinator has moved
-        described = await call.native(DescribeGroupRequest(group_id), DescribeGroupResponse)
-        group = coordinator_of(call, group_id, Operation.DESCRIBE).context.groups.get(group_id)
-        for row in described.partitions:
-            if group is None or row.high_watermark < 0:
-                continue
-            ledger = group.ledger((row.topic_uuid, row.partition))
-            start = max(ledger.committed, row.log_start)
-            end = max(start, row.high_watermark + row.held_back)
-            unfinished = ledger.settled.gaps(start, end)
-            lags[row.topic, row.partition] = sum(
-                count_records(row.gaps, *one) for one in unfinished
-            )
+        request = DescribeGroupRequest(group_id, with_lag=True)
+        for row in (await call.native(request, DescribeGroupResponse)).partitions:
+            if row.unfinished >= 0 or row.high_watermark >= 0:
+                lags[row.topic, row.partition] = max(0, row.unfinished)
     return lags
 
 

@@ -232,10 +232,8 @@ def test_the_oldest_unfinished_record_is_the_next_one_that_exists(broker, browse
             with producer.transaction() as transaction:
                 transaction.send("orders", value, partition=0)
     until(lambda: admin.describe_topic("orders").partitions[0].high_watermark == 4)
-    for marker, text in [(1, "second"), (3, "No records found")]:
-        admin.reset_group(f"at-{marker}", "orders", {0: marker}, create=True)
-        page = browser.wait_for(f"/groups/at-{marker}", link).follow(link)
-        assert (page.status, text in page.text) == (200, True)
+    admin.reset_group("at-marker", "orders", {0: 1}, create=True)
+    assert "second" in browser.wait_for("/groups/at-marker", link).follow(link).text
 
 
 def test_the_oldest_unfinished_record_can_be_before_an_offset_gap(tmp_path, browser_for):

@@ -356,7 +356,7 @@ def test_metrics_show_members_and_lag(tmp_path):
         assert not member.ack(1)
         labels = {"group": "g", "topic": "t"}
         scrape = scrape_when(broker.server.metrics_endpoint, "group_unacked_records", 2, **labels)
-        assert scrape("group_lag_records", **labels) == 3
+        assert scrape("group_lag_records", **labels) == 2
         assert scrape("group_members", group="g") == 1
 
 

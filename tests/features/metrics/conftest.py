@@ -9,7 +9,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S
 @pytest.fixture(autouse=True)
 def long_timeouts(monkeypatch):
     """Keep a loaded machine from timing out a scrape or a connection."""
-    monkeypatch.setattr("ringlog.broker.metrics.groups.READ_TIMEOUT_MS", WAIT_TIMEOUT_S * 1000)
+    monkeypatch.setattr("ringlog.broker.groups.lag.TIMEOUT_MS", WAIT_TIMEOUT_S * 1000)
     monkeypatch.setattr("ringlog.broker.metrics.reactor_calls.TIMEOUT_S", WAIT_TIMEOUT_S)
     monkeypatch.setattr("ringlog.broker.metrics.listener._Handler.timeout", WAIT_TIMEOUT_S)
 

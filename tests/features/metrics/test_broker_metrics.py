@@ -104,7 +104,8 @@ def test_a_paused_member_is_counted_until_it_resumes(broker, listener):
         scrape_when(listener, "group_paused_members", 0, group="billing")
 
 
-def test_lag_counts_from_the_oldest_unfinished_record(broker, listener):
+def test_lag_counts_the_unfinished_records_from_their_arrival(broker, listener):
+    began_s = time.time()
     make_topic(broker.address, "orders")
     send_aged(broker, 4000, 3000, 2000, 1000)
     with member(broker) as consumer:
@@ -114,13 +115,14 @@ def test_lag_counts_from_the_oldest_unfinished_record(broker, listener):
         consumer.ack(third)
         scrape = scrape_when(listener, "group_unacked_records", 2, **BILLING)
         assert scrape("group_members", group="billing") == 1
-    assert scrape("group_lag_records", **BILLING) == 3
-    assert 3000 <= scrape("group_lag_seconds", **BILLING) < 3500
+    assert scrape("group_lag_records", **BILLING) == 2
+    assert 0 < scrape("group_lag_seconds", **BILLING) <= time.time() - began_s
+    assert scrape("group_unknown_partitions", **BILLING) == 0
     scrape_when(listener, "group_retrying_records", 1, **BILLING)
 
-    # The lag keeps growing without a member, and a stuck group is not read again.
+    # The lag keeps growing without a member, and no record is read for it.
     fill(broker.address, "orders", 5)
-    before = scrape_when(listener, "group_lag_records", 8, **BILLING)
+    before = scrape_when(listener, "group_lag_records", 7, **BILLING)
     after = Scrape(listener)
     assert after("group_members", group="billing") == 0
     assert after("bytes_out_total", topic="orders") == before("bytes_out_total", topic="orders")
@@ -134,44 +136,23 @@ def test_lag_counts_from_the_oldest_unfinished_record(broker, listener):
 
 
 @pytest.mark.cluster
-def test_lag_in_seconds_is_read_from_each_new_leader(tmp_path, zookeeper):
+def test_lag_in_seconds_comes_from_each_new_leader(tmp_path, zookeeper):
     settings = {"RINGLOG_METRICS_LISTEN": "127.0.0.1:0"}
     with replicated.replicated_cluster(tmp_path, zookeeper.hosts, **settings) as cluster:
         listeners, broker = [metrics_address(one) for one in cluster.brokers], cluster.broker(1)
 
-        def lags_in_hours():
+        def has_waited(least_s):
             lags = [Scrape(one)("group_lag_seconds", **BILLING) for one in listeners]
-            return {lag // 3600 for lag in lags if lag}
+            return any(least_s <= lag <= time.time() - began_s for lag in lags if lag)
 
         replicated.make_topic(cluster, "orders")
-        send_aged(broker, 4 * 3600, 3 * 3600, 2 * 3600, 3600)
-        with member(broker) as consumer:
-            for hours, record in zip((3, 2, 1), read(consumer, 4), strict=False):
-                replicated.transfer_leadership(cluster, "orders", 0, broker_id=hours)
-                consumer.ack(record)
-                until(lambda hours=hours: lags_in_hours() == {hours})
-
-
-def test_partitions_take_turns_at_the_limit_on_reads(broker, listener, monkeypatch):
-    monkeypatch.setattr(groups, "MAX_READS", 1)
-    make_topic(broker.address, "orders", partitions=2)
-    member(broker).close()
-    send_aged(broker, 1000, partition=0)
-    send_aged(broker, 2000, partition=1)
-    scrape_when(listener, "group_lag_records", 2, **BILLING)
-    assert 2000 <= Scrape(listener)("group_lag_seconds", **BILLING) < 2500
-
-
-def test_groups_share_the_limit_on_reads(broker, listener, monkeypatch):
-    make_topic(broker.address, "orders", records=3, partitions=3)
-    for group_id in ("audit", "billing"):
-        member(broker, group_id).close()
-    monkeypatch.setattr(groups, "MAX_READS", 0)
-    scrape_when(listener, "group_lag_records", 3, **BILLING)
-    monkeypatch.setattr(groups, "MAX_READS", 2)
-    scrape = Scrape(listener)
-    assert scrape("group_lag_seconds", **BILLING) > 0
-    assert scrape("group_lag_seconds", group="audit", topic="orders") > 0
+        began_s = time.time()
+        send_aged(broker, 3600)
+        sent_s = time.time()
+        with member(broker):
+            for broker_id in (3, 2, 1):
+                replicated.transfer_leadership(cluster, "orders", 0, broker_id=broker_id)
+                until(lambda: has_waited(time.time() - sent_s - 0.5))
 
 
 def test_dead_letters_are_pending_until_redriven_or_purged(broker, listener):

@@ -204,7 +204,8 @@ def test_records_go_to_and_come_from_the_context(shop, broker, piped, tmp_path):
 def test_a_confirming_context_shows_the_dry_run_and_asks(line, dry_run, prod, shop, broker):
     def state():
         letters = shop.describe_dead_letters("orders", "billing")
-        return shop.describe_topic("orders"), shop.describe_group("mail").partitions, letters
+        offsets = [row.committed for row in shop.describe_group("mail").partitions]
+        return shop.describe_topic("orders"), offsets, letters
 
     before = state()
     code, out, err = prod(line, typed="n\n")

@@ -137,8 +137,9 @@ def test_lists_show_records_lag_and_pending_dead_letters(shop, screen):
     assert topics[1][:4] == ["orders", "2", "1", "10"]
     assert ["t" * 70] in topics
     groups = screen("group list").rows
-    assert ["billing", "empty", "ordered", "0", "0", "2", "orders"] in groups
-    assert ["mail", "empty", "ordered", "0", "6", "0", "orders"] in groups
+    assert ["billing", "empty", "ordered", "0", "0", "-", "2", "orders"] in groups
+    (mail,) = (" ".join(row) for row in groups if row[0] == "mail")
+    assert re.fullmatch(r"mail empty ordered 0 6 \d+s 0 orders", mail)
 
 
 def test_describe_shows_the_state_first_and_only_changed_settings(shop, screen):

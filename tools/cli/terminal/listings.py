@@ -6,6 +6,7 @@ from ringlog.client import Admin, RinglogError
 from ringlog.client.group_info import GroupInfo, GroupListing
 from ringlog.client.protocol.owned_topics import Owner
 from ringlog.client.topic_info import TopicInfo
+from ringlog.services.console.lag_text import records_text, seconds_text
 from ringlog.services.console.overview import size_text
 from ringlog.tools.cli import counts
 from ringlog.tools.cli.output import print_text, say
@@ -58,13 +59,15 @@ def print_groups(groups: Sequence[GroupListing], servers: str | None) -> None:
             _state(group, described.get(group.group_id)),
             group.group_mode,
             group.members,
-            _lag(described.get(group.group_id)),
+            *_lag(described.get(group.group_id)),
             pending.get(group.group_id, _UNKNOWN),
             " ".join(group.topics),
         )
         for group in groups
     ]
-    layout.print_table(("group", "state", "mode", "members", "lag", "dead letters", "topics"), rows)
+    layout.print_table(
+        ("group", "state", "mode", "members", "lag", "oldest", "dead letters", "topics"), rows
+    )
     if any(_UNKNOWN in row for row in rows):
         say("? is a count that is unavailable; see ringlog group describe GROUP")
 
@@ -80,5 +83,9 @@ def _state(group: GroupListing, described: GroupInfo | None) -> str:
     return "idle" if group.is_idle else group.state
 
 
-def _lag(group: GroupInfo | None) -> int | str:
-    return _UNKNOWN if group is None or any(row.lag < 0 for row in group.partitions) else group.lag
+def _lag(group: GroupInfo | None) -> tuple[int | str, str]:
+    if group is None or any(row.lag < 0 for row in group.partitions):
+        return _UNKNOWN, _UNKNOWN
+    text = records_text(group.partitions, spec="")
+    oldest = seconds_text(group.lag_seconds) if group.lag else "-"
+    return group.lag if text.isdigit() else text, oldest

@@ -67,8 +67,9 @@ class LoopbackClient:
         *,
         timeout_ms: int,
         on_done: OnResponse,
+        retry: bool = True,
     ) -> None:
-        del route
+        del route, retry
         self.last_timeout_ms = timeout_ms
         bench = self.bench
         assert bench is not None

@@ -16,6 +16,7 @@ from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 
 ROW = GroupProgress("orders", 0, "m1", 4, 0, 10, 2, 1, 0, 3, 0, "", "", "")
+ROW = msgspec.structs.replace(ROW, unfinished=6, is_lag_exact=True, lag_seconds=200)
 STUCK = GroupProgress("orders", 1, "", -1, 0, -1, 0, 0, 5, 0, 0, "", "no room", "make some")
 FOUND = GroupInfo(
     "billing",
@@ -102,8 +103,8 @@ def test_describe_shows_lag_and_problems(
     assert main(["group", "describe", "billing"]) == Exit.DONE
     printed = capsys.readouterr()
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in printed.out.splitlines()]
-    assert ["orders-0", "m1", "4", "10", "6", "2", "1", "0", "3"] in rows
-    assert ["orders-1", "-", "?", "?", "?", "0", "0", "5", "0"] in rows
+    assert ["orders-0", "m1", "4", "10", "6", "2", "1", "0", "3", "3m"] in rows
+    assert ["orders-1", "-", "?", "?", "?", "0", "0", "5", "0", "?"] in rows
     assert "\x1b[31m" not in printed.out
     assert printed.err == "warning: orders-1: no room (make some)\n"
     assert main(["group", "describe", "billing", "--json"]) == Exit.DONE
@@ -119,6 +120,10 @@ def test_lag_is_a_lower_bound_if_a_partition_is_unknown(
     monkeypatch.setattr(admin, "describe_group", lambda _self, _group_id: known)
     assert main(["group", "describe", "billing"]) == Exit.DONE
     assert "lag 6, stuck" in capsys.readouterr().out
+    bound = msgspec.structs.replace(ROW, is_lag_exact=False)
+    known = msgspec.structs.replace(FOUND, partitions=(bound,), catch_up_seconds=40)
+    assert main(["group", "describe", "billing"]) == Exit.DONE
+    assert "lag at most 6, stuck, caught up in 40s" in capsys.readouterr().out
 
 
 def test_all_zero_columns_are_hidden_to_fit_80_columns(
@@ -130,7 +135,7 @@ def test_all_zero_columns_are_hidden_to_fit_80_columns(
     assert main(["group", "describe", "billing"]) == Exit.DONE
     lines = capsys.readouterr().out.splitlines()
     assert [cell.strip() for cell in lines[2].split("┃")[1:-1]] == [
-        *("partition", "owner", "committed", "end", "lag", "parked")
+        *("partition", "owner", "committed", "end", "lag", "parked", "oldest")
     ]
     assert max(map(len, lines)) <= 80
     assert "01234567 " in lines[4]
