@@ -66,6 +66,13 @@ class Slice(NamedTuple):
         """Return a column as Unix milliseconds."""
         if name not in self.objects:
             return arrow_rows.timestamps_ms(self.batch[name])
+        # Arrow would take these as UTC if the first cell has a zone.
+        times = (one for one in self.objects[name] if isinstance(one, datetime))
+        if any(one.tzinfo is None and one == one for one in times):  # noqa: PLR0124 NaT is missing
+            raise InvalidArgument(
+                "cannot convert the timestamp column: a cell has no time zone",
+                hint="give each cell a zone",
+            )
         try:
             array = pa.array(self.objects[name])
         except (pa.ArrowException, OverflowError) as error:

@@ -125,13 +125,15 @@ def test_keys(value, key):
 
 @pytest.mark.parametrize(
     "value",
-    [NOON_MS, NOON.replace(microsecond=999), NOON.replace(tzinfo=None), "2024-07-01T14:00+02:00"],
+    [NOON_MS, NOON.replace(microsecond=999), "2024-07-01T14:00+02:00"],
 )
 def test_timestamps(value):
     assert timestamps_ms(pa.array([value, None])) == [NOON_MS, None]
 
 
-@pytest.mark.parametrize("value", [1.5, True, "yesterday"])
+@pytest.mark.parametrize(
+    "value", [1.5, True, "yesterday", NOON.date(), NOON.replace(tzinfo=None), "2024-07-01"]
+)
 def test_other_timestamps_are_refused(value):
     with pytest.raises(InvalidArgument, match="timestamp column"):
         timestamps_ms(pa.array([value]))

@@ -167,6 +167,13 @@ def test_objects_as_keys_and_times():
     assert part.timestamps_ms("at") == [NOON.timestamp() * 1000] * 3 + [None]
 
 
+def test_an_object_without_a_zone_is_no_timestamp():
+    frame = pd.DataFrame({"at": [NOON, NOON.replace(tzinfo=None)]}, dtype=object)
+    (part,) = Frame(frame).slices(10, 1000)
+    with pytest.raises(InvalidArgument, match="no time zone"):
+        part.timestamps_ms("at")
+
+
 @pytest.mark.parametrize(
     ("objects", "texts"),
     [
