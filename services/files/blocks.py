@@ -4,7 +4,13 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import repeat
 from typing import Any, NamedTuple
 
-from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
+from ringlog.client.errors import (
+    BatchTooLarge,
+    InvalidArgument,
+    InvalidTimestamp,
+    RecordTooLarge,
+    RinglogError,
+)
 from ringlog.client.producer.bulk import Records
 from ringlog.client.runtime.arguments import known_times
 from ringlog.services.files.json_records import Content
@@ -52,7 +58,7 @@ class Rows(NamedTuple):
             for row in zip(piece.numbers, piece.rows, piece.details or repeat(None), strict=False):
                 try:
                     valid.append(self.parse_row(*row))
-                except (InvalidArgument, RecordTooLarge) as error:
+                except (InvalidArgument, RecordTooLarge, BatchTooLarge, InvalidTimestamp) as error:
                     bad = start + len(valid)
                     if valid:
                         yield block.cut(start, bad), Records(*zip(*valid, strict=True))

@@ -27,12 +27,24 @@ class InputFiles:
         self.arguments = arguments or [STDIN]
         self.options = options
         self._current = ""
-        self._warned: set[str] = set()
+        self._warned: set[tuple[str, str]] = set()
         self.folders = [one for one in arguments if one not in {STDIN, ""} and Path(one).is_dir()]
-        self.files = self.find_files({})
+        self._take(self.find_files({}))
+
+    def _take(self, files: list[InputFile]) -> None:
+        self.files = files
         self.paths = [file.path for file in self.files]
         self.sizes = [_size_of(path) for path in self.paths]
         self._names_files = len(self.paths) > 1 or bool(self.folders)
+
+    def drop_repeats(self) -> None:
+        """Keep each file only where it is first named, unless its folders give it other fields."""
+        first: dict[object, InputFile] = {}
+        for file in self.files:
+            identity = (os.path.realpath(file.path), *file.fields.values())
+            if first.setdefault(identity, file) is not file:
+                self.options.warn(f"{file.path} is named more than once, and is sent once")
+        self._take(list(first.values()))
 
     def find_files(self, earlier_types: Mapping[str, str]) -> list[InputFile]:
         """Return the files that the arguments stand for now, with the fields in their paths."""
@@ -129,17 +141,23 @@ class InputFiles:
                 f"{first} and {second} have different header rows, which are not sent",
                 hint="use --format csv, or send each file by itself",
             )
-        if len(set(self.paths)) < len(self.paths):
-            self.options.warn("a file is named more than once, and is sent each time")
 
-    def read(self, on_read: Callable[[int], object]) -> Iterator[tuple[str, Rows]]:
-        """Yield each input's path and rows. Exhaust the rows before you take the next input."""
+    def read(
+        self, on_read: Callable[[int], object], to_check: Sequence[InputFile] = ()
+    ) -> Iterator[tuple[str, Rows]]:
+        """Yield each input's path and rows. Exhaust the rows before you take the next input.
+
+        With `to_check`, read only those regular files, and leave them ready to be read again.
+        """
         skip = self.options.skip
-        for file in self.files:
+        for file in to_check or self.files:
             self._current = file.path if self._names_files else ""
             reader = self.reader(file, skip)
             with _opened(file.path) as stream:
+                start = stream.tell() if to_check else 0
                 yield file.path, reader.rows(stream, on_read)
+                if to_check:  # standard input may be a regular file
+                    stream.seek(start)
             skip -= reader.skipped
         self._current = ""
         if skip:
@@ -151,8 +169,9 @@ class InputFiles:
             )
 
     def _warn(self, path: str, text: str) -> None:
-        if not (self.folders and text in self._warned):  # a folder can have thousands of files
-            self._warned.add(text)
+        warning = ("" if self.folders else path, text)  # a folder can have thousands of files
+        if warning not in self._warned:
+            self._warned.add(warning)
             self.options.warn(f"{path}: {text}" if self._names_files else text)
 
     def located(self, error: RinglogError) -> RinglogError:

@@ -154,13 +154,9 @@ def test_oversized_record_is_reported_and_earlier_records_are_stored(
         result = broker.run("produce", "limited", stdin=good + b"y" * 5000 + b"\nafter\n")
         line = assert_rejected(result, 3, "2000")
         assert "the first 100 records are stored; resume at record 101" in line
-        # The next line may have been sent before the error arrived. If so, the message says so.
-        came = broker.everything_in("limited")
-        assert came == good + (
-            b"after\n" if "1 of the later records are stored too" in line else b""
-        )
+        assert broker.everything_in("limited") == good
         huge = broker.run("produce", "limited", stdin=b"z" * (11 << 20))
-        assert_rejected(huge, 1, "max.message.bytes")
+        assert_rejected(huge, 3, "max.message.bytes", "the limit is 2000")
     finally:
         broker.output_of("topic", "delete", "limited")
 

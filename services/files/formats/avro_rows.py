@@ -18,7 +18,6 @@ import msgspec
 
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.tables.text import key_of
-from ringlog.services.files.bad_rows import BAD_ROWS_HINT
 from ringlog.services.files.blocks import Block
 from ringlog.services.files.folders import NO_FIELDS_HINT, PathField, members
 from ringlog.services.files.formats.archives import DamagedArchive
@@ -76,9 +75,7 @@ class AvroReader:
         warn: Callable[[str], object],
         *,
         names_branches: bool = False,
-        stops_at_bad_text: bool = False,
     ) -> None:
-        self._stops_at_bad_text = stops_at_bad_text
         self._stream = _Stream(chunks)
         self._block_start = 0
         """The position of the block that is being read, or 0 for the header."""
@@ -159,10 +156,6 @@ class AvroReader:
 
     def _numbered(self, rows: list[bytes], details: list[Any]) -> Block:
         first = self._rows_done + 1
-        if self._stops_at_bad_text and None in details:
-            hint = f"no row from {first} on was sent; correct the file; {BAD_ROWS_HINT}"
-            number = first + details.index(None)
-            raise line_error(number, "has a string that is not UTF-8", hint, "row")
         self._rows_done += len(rows)
         return Block(range(first, first + len(rows)), rows, details)
 

@@ -9,7 +9,8 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import chain, islice, starmap, takewhile, zip_longest
+from itertools import chain, islice, repeat, starmap, takewhile, zip_longest
+from operator import itemgetter
 from typing import Any, Literal, NamedTuple
 
 import msgspec
@@ -19,6 +20,12 @@ from ringlog.client.tables.cell_types import typed
 from ringlog.client.tables.rows import struct_type
 from ringlog.services.files.blocks import Block
 from ringlog.services.files.folders import CsvHeader, PathField
+from ringlog.services.files.formats.csv_doubts import (
+    looks_like_number,
+    looks_like_totals,
+    looks_like_units,
+    value_among,
+)
 from ringlog.services.files.formats.lines import (
     BLOCK_ROWS,
     ENCODING_HINT,
@@ -34,11 +41,12 @@ from ringlog.services.files.formats.lines import (
 SEPARATORS = "\t;|,"
 """The first one wins a tie, since a comma is the most likely to be part of a column's name."""
 
-_TOTALS = frozenset({"total", "totals", "total:", "subtotal", "grand total", "sum"})
+_QUOTED = r'"(?:[^"]|"")*+"'
+_QUOTED_CELL = re.compile(rf"(?<![^ {SEPARATORS}]){_QUOTED}")
+_CELL_BETWEEN_TABS = re.compile(rf"\t( *{_QUOTED}(?![^\t])|[^\t]*)")
 _MAX_HEADER_CHARACTERS = 50_000
 _MAX_TITLE_LINES = 10
 _SAMPLE_ROWS = 20
-_MISSING = frozenset({"", "-", "--", "?", "n/a", "#n/a", "na", "nan", "none", "null", "unknown"})
 _HEADER_HINT = "remove any title, comment or second header above the header row"
 FIRST_ROW = "first-row"
 """The value of `--columns` which says that the first row, and no other, has the names."""
@@ -69,6 +77,14 @@ class _Lines:
                 number = self.numbers.stop - len(unread)
                 yield number, unread.popleft()
 
+    def ahead(self) -> Iterator[bytes]:
+        """Yield the lines that come next, without handing them out. This may wait for input."""
+        yield from self.unread
+        for numbers, lines in self._lists:
+            self.numbers = range(numbers.start - len(self.unread), numbers.stop)
+            self.unread += lines
+            yield from lines
+
 
 @dataclasses.dataclass(kw_only=True, slots=True)
 class CsvReader:
@@ -86,16 +102,23 @@ class CsvReader:
     """`FIRST_ROW`, or the names for an input without a header row, separated by commas."""
     keeps_totals: bool
     prefers_tabs: bool
+    drops_empty_cell: bool
+    """Whether `""` is no row in a file of one column, as releases before 0.13.0 counted."""
     is_earlier_job: bool
     """Whether the rows must be those that releases before 0.12.0 counted."""
     check_size: Callable[[int, int], None]
     """Takes a line number and the size of its row, and raises if that is too large to send."""
+    warn: Callable[[str], object]
     log_header: CsvHeader | None = None
     """Applies if the input has no header row."""
     lacks_header: bool = False
     _names: list[str] = dataclasses.field(default_factory=list)
     """The header's cells up to the last one that is not empty."""
+    _fields: list[str] = dataclasses.field(default_factory=list)
+    """`_names`, with a number after each repeated name."""
     _width: int = 0
+    _drops_spaces: bool = True
+    """Whether the spaces after a separator belong to it, as the header row shows."""
     _key_column: int | None = None
     _time_column: int | None = None
     _may_be_title: bool = False
@@ -106,7 +129,7 @@ class CsvReader:
     _added: dict[str, msgspec.Raw] = dataclasses.field(default_factory=dict)
     """The `path_fields` that are not columns."""
     _struct: type[msgspec.Struct] | None = None
-    """Has a field for each of `_names` and `_added`."""
+    """Has a field for each of `_fields` and `_added`."""
     _doubts: dict[int, InvalidArgument] = dataclasses.field(default_factory=dict)
     """The rows that are probably not data, by their numbers."""
     _taken: list[Line] = dataclasses.field(default_factory=list)
@@ -134,8 +157,8 @@ class CsvReader:
             for row in self._below_header(lines):
                 if row is not None and not self._repeats_header(row):
                     rows.append(row)
-                    self._look_at(row, lines.unread)
-                if rows and len(rows) < BLOCK_ROWS and _has_totals(rows[-1].cells):
+                    self._check_for_units(row, lines.unread)
+                if rows and len(rows) <= BLOCK_ROWS and looks_like_totals(rows[-1].cells):
                     continue  # it is data only if another row follows
                 # Between two rows, the parser holds no line, so the unread ones can bypass it.
                 is_new_list = bool(rows) and lines.numbers is not tried
@@ -150,35 +173,16 @@ class CsvReader:
         except RinglogError:
             yield from _as_block(rows)
             raise
-        if rows:
-            self._check_for_totals(rows[-1])
+        if rows and looks_like_totals(rows[-1].cells) and not self.keeps_totals:
+            number = rows[-1].number
+            hint = "remove it, or add --csv-keep-totals if it is data"
+            self._doubts[number] = line_error(number, "looks like a row of totals", hint)
         yield from _as_block(rows)
 
-    def _look_at(self, row: Row, below: Iterable[bytes]) -> None:
-        if not (self._has_rows or self.columns_option):
-            self._check_for_units(row, below)
-        self._has_rows = True
-        if not all(row.cells):
-            self._check_for_totals(row)
-
-    def _check_for_totals(self, row: Row) -> None:
-        if _has_totals(row.cells) and not self.keeps_totals:
-            hint = "remove it, or add --csv-keep-totals if it is data"
-            self._doubts[row.number] = line_error(row.number, "looks like a row of totals", hint)
-
     def _check_for_units(self, row: Row, below: Iterable[bytes]) -> None:
-        """Doubt a first row that has words wherever the rows below it have numbers."""
-        sample = self._sample(below, self.separator)
-        if len(sample) < 2 or any(map(looks_like_number, row.cells)):
-            return
-        words = {
-            cell.strip().casefold()
-            for cell, *others in zip(row.cells, *sample, strict=False)
-            if all(map(looks_like_number, others))
-        }
-        # In a short file with one such column, a single word shows too little.
-        is_plain = len(words) > 1 or len(sample) > 4 or not all(row.cells)
-        if (words - _MISSING and is_plain) or (any(words) and not row.cells[0]):
+        is_first = not (self._has_rows or self.columns_option)
+        self._has_rows = True
+        if is_first and looks_like_units(row.cells, self._sample(below, self.separator)):
             self._doubts[row.number] = line_error(
                 row.number,
                 "has no number, unlike the rows below, so it looks like units or a second header",
@@ -193,7 +197,7 @@ class CsvReader:
         rows = []
         with suppress(csv.Error):  # the last row may be cut off
             for cells in self._parser(texts, separator):
-                rows += [cells] if any(map(str.strip, cells)) else []
+                rows += [list(map(str.strip, cells))] if any(map(str.strip, cells)) else []
         return rows
 
     def _ends_row(self, last: bytes) -> bool:
@@ -216,13 +220,15 @@ class CsvReader:
             rows = list(self._parser(map(bytes.decode, lines.unread)))
         except csv.Error:
             return None
-        if len(rows) != len(lines.unread) or not all(rows):
+        if len(rows) != len(lines.unread) or not all(rows) or looks_like_totals(rows[-1]):
             return None
-        if not _first_cells(rows).isdisjoint(["", *self._folded_names, *_TOTALS]):
+        first_cells = map(str.casefold, map(str.strip, map(itemgetter(0), rows)))
+        if not {"", *self._folded_names}.isdisjoint(first_cells):
             return None
-        return Block(
-            lines.numbers[-len(rows) :], [line.rstrip(b"\r\n") for line in lines.unread], rows
-        )
+        if self._has_loose_quotes and set(map(len, rows)) != {self._width}:
+            return None  # two quotes may have joined cells
+        stripped = list(map(bytes.rstrip, lines.unread, repeat(b"\r\n")))
+        return Block(lines.numbers[-len(rows) :], stripped, rows)
 
     def _below_header(self, source: _Lines) -> Iterator[Row | None]:
         lines = iter(source)
@@ -235,26 +241,35 @@ class CsvReader:
         elif not given and self.log_header and self._is_data(first, source.unread, self.log_header):
             self.lacks_header = True
             self.separator, names = self.log_header
-            self._read_header(Row(first[0], b"", list(names)))
-            yield from self._split(chain([first], lines))
+            self._read_header(Row(first[0], b"", list(names)), source)
+            self._drops_spaces = self._has_spaced_separators(first[1])
+            yield from self._split(chain([first], lines), source)
             return
         else:
             lines = chain([first], lines)
             self._may_be_title = not (self.separator or self.key_field or self.columns_option)
-            self.separator = self.separator or self._detect_separator(first, source.unread)
-        rows = self._split(lines)
+            self.separator = self.separator or self._detect_separator(first, source)
         if given:
-            self._read_header(Row(first[0], b"", str(self.columns_option).split(",")))
-            yield from rows
+            self._read_header(Row(first[0], b"", str(self.columns_option).split(",")), source)
+            self._drops_spaces = self.separator == " "
+            yield from self._split(lines, source)
             return
-        if (header := next(filter(None, rows), None)) is None:
+        if (header := next(filter(None, self._split(lines, source)), None)) is None:
             return
-        self._read_header(header)
+        self._taken.clear()
+        self._drops_spaces = self._has_spaced_separators(header.text)
+        self._read_header(header, source)
         if self._may_be_title:  # before a second line of the title is sent as a row
             whole = takewhile(lambda line: line.count(b'"') % 2 == 0, source.unread)
             for number, line in enumerate(islice(whole, _MAX_TITLE_LINES), header.number + 1):
                 self._check_for_title(number, line)
-        yield from rows
+        yield from self._split(lines, source)
+
+    def _has_spaced_separators(self, row: bytes) -> bool:
+        """Return True for a row such as `id, name`, or one whose columns are aligned by spaces."""
+        _, *cells = _QUOTED_CELL.sub("x", row.decode(errors="replace")).split(self.separator)
+        starts = {cell[0] for cell in cells if cell}
+        return starts == {" "} or self.separator == " "
 
     def _is_data(self, first: Line, below: Iterable[bytes], header: CsvHeader) -> bool:
         """Tell a row below this header from a title, and from a header row that has changed."""
@@ -296,7 +311,7 @@ class CsvReader:
             return False
         cells = _normalized(row.cells)
         if len(names) == 1 and cells == names and not self.is_earlier_job:
-            if self.columns_option:
+            if self.columns_option or row.cells != self._names:
                 return False
             hint = f"remove it, or add --columns {FIRST_ROW} if it is data"
             raise line_error(row.number, "repeats the name of the only column", hint)
@@ -306,6 +321,8 @@ class CsvReader:
                 "is a header row with the columns in another order",
                 "send each export by itself",
             )
+        if cells == names:
+            self.warn(f"line {row.number} repeats the header row; such rows are not sent")
         return cells == names
 
     def parse_block(self, block: Block) -> tuple[list[str], Sequence[bytes], list[str]] | None:
@@ -348,13 +365,13 @@ class CsvReader:
         if self._typed_names or self._added:  # on copies, as the block may be parsed again
             rows = [[*cells, *self._added.values()] for cells in rows]
         for name, kind in self._typed_names.items():
-            at = self._names.index(name)
+            at = self._fields.index(name)
             for cells in rows:
                 cells[at] = typed(cells[at], kind)
         return list(map(msgspec.json.encode, starmap(self._struct, rows)))
 
     def _json(self, number: int, cells: list[str]) -> bytes:
-        fields: dict[str, Any] = dict(zip_longest(self._names, cells[: len(self._names)]))
+        fields: dict[str, Any] = dict(zip_longest(self._fields, cells[: len(self._names)]))
         for name, kind in self._typed_names.items():
             try:
                 fields[name] = typed(fields[name], kind)
@@ -368,11 +385,16 @@ class CsvReader:
         """Return the names in the header row, without regard to case."""
         return tuple(name.casefold() for name in self._names)
 
-    def _detect_separator(self, header: Line, below: Iterable[bytes]) -> str:
+    def _detect_separator(self, header: Line, source: _Lines) -> str:
         """Return the header's separator. Of several, only one may fit the key and the rows."""
         self.check_size(header[0], len(header[1]))
-        text = header[1].decode(errors="replace").casefold()
-        unquoted = re.sub(r'"[^"]*"?', "", text) if self.has_quotes else text
+        unquoted = text = header[1].decode(errors="replace").casefold()
+        if self.has_quotes:
+            more = islice(source.ahead(), _SAMPLE_ROWS)  # a quoted name may have line breaks
+            while text.count('"') % 2 and (line := next(more, None)):
+                text += line.decode(errors="replace").casefold()
+            unquoted = re.split(r"[\r\n]", _QUOTED_CELL.sub("", text))[0]
+        below = source.unread
         found = [one for one in SEPARATORS if one in unquoted]
         if self.key_field is not None:
             key = self.key_field.casefold()
@@ -396,27 +418,62 @@ class CsvReader:
         csv.field_size_limit(MAX_RECORD_BYTES)
         quoting: Literal[0, 3] = csv.QUOTE_MINIMAL if self.has_quotes else csv.QUOTE_NONE
         return csv.reader(
-            lines, delimiter=separator, quoting=quoting, skipinitialspace=True, strict=True
+            lines,
+            delimiter=separator,
+            quoting=quoting,
+            skipinitialspace=self._drops_spaces,
+            strict=True,
         )
 
-    def _split(self, lines: Iterator[Line]) -> Iterator[Row | None]:
+    @property
+    def _has_loose_quotes(self) -> bool:
+        """Databases write TSV without quoting, so a quote in it may be an ordinary character."""
+        return self.separator == "\t" and self.has_quotes and self._width > 1
+
+    def _requoted(self, line: str) -> str:
+        """If a line of TSV has all columns, make each quote text that does not enclose a cell."""
+        if len(cells := _cells_between_tabs(line)) != self._width:
+            cells = line.rstrip("\r\n").split("\t")
+        if len(cells) != self._width:
+            return line
+        return "\t".join(
+            cell if re.fullmatch(f" *{_QUOTED}", cell) else '"' + cell.replace('"', '""') + '"'
+            for cell in (map(str.lstrip, cells) if self._drops_spaces else cells)
+        )
+
+    def _continues(self, line: str, source: _Lines) -> bool:
+        """Return True if a line of TSV ends inside a quoted cell, since no whole row follows."""
+        if not _leaves_last_cell_open(line):
+            return False
+        following = next(filter(bytes.strip, islice(source.ahead(), BLOCK_ROWS)), None)
+        if following is None:  # the cell's end may be unwritten or cut off
+            return self._has_held_back or not line.endswith(("\r", "\n"))
+        return following.count(b"\t") < self._width - 1
+
+    def _split(self, lines: Iterator[Line], source: _Lines) -> Iterator[Row | None]:
         """Yield each row, or None for an empty one, so that the caller need not wait for more."""
         taken = self._taken
 
-        def source() -> Iterator[str]:
+        def texts() -> Iterator[str]:
             size_bytes = 0
             for line in lines:
                 size_bytes = len(line[1]) + (size_bytes if taken else 0)
                 taken.append(line)
                 self.check_size(taken[0][0], size_bytes)
-                yield line[1].decode(errors="replace")
+                text = line[1].decode(errors="replace")
+                may_be_row = len(taken) == 1 and self._has_loose_quotes and '"' in text
+                yield (
+                    self._requoted(text)
+                    if may_be_row and not self._continues(text, source)
+                    else text
+                )
 
         try:
-            for cells in self._parser(source()):
-                if any(map(str.strip, cells)):
-                    yield Row(taken[0][0], b"".join(one for _, one in taken).rstrip(b"\r\n"), cells)
-                else:
-                    yield None
+            for cells in self._parser(texts()):
+                row = Row(taken[0][0], b"".join(one for _, one in taken).rstrip(b"\r\n"), cells)
+                if len(taken) > 2 and self._has_loose_quotes:
+                    self._check_for_joined_rows()
+                yield row if self._is_row(row) else None
                 taken.clear()
         except csv.Error as error:
             if self._has_held_back:
@@ -424,9 +481,26 @@ class CsvReader:
             hint = 'close each quote and write " as "", or add --csv-no-quotes'
             raise line_error(taken[0][0], f"is not valid CSV ({error})", hint) from None
 
-    def _read_header(self, header: Row) -> None:
+    def _check_for_joined_rows(self) -> None:
+        (number, _), *inner, (last, _) = self._taken
+        if any(line.count(b"\t") == self._width - 1 for _, line in inner):
+            problem = f"has a quote that ends in line {last}, with whole rows in between"
+            raise line_error(number, problem, "if quotes are text, add --csv-no-quotes")
+
+    def _is_row(self, row: Row) -> bool:
+        if any(map(str.strip, row.cells)):
+            return True
+        # Writers quote an empty cell that is alone in its row, to tell it from a blank line.
+        if len(row.cells) == self._width == 1 and b'"' in row.text and not self.drops_empty_cell:
+            return True
+        if self._width and row.text.strip():
+            self.warn(f"line {row.number} has only empty cells; such rows are not sent")
+        return False
+
+    def _read_header(self, header: Row, source: _Lines) -> None:
         self._width = len(header.cells)
         names = self._names = _trimmed(header.cells)
+        fields = self._fields = _numbered(names)
         self._folded_names = _normalized(names)
         self._added = {
             name: msgspec.Raw(one.json)
@@ -435,24 +509,25 @@ class CsvReader:
         }
         self._may_be_title &= len(names) == 1
         if header.text and not self.columns_option and self.key_field in {None, *self._added}:
-            self._check_names(header.number)
+            self._check_names(header.number, source)
         if self.as_json:
-            self._check_json_names(header)
-            self._struct = struct_type(dict.fromkeys([*names, *self._added], Any))
+            if any("\ufffd" in name for name in names):
+                raise line_error(header.number, "has a name that cannot be decoded", ENCODING_HINT)
+            self._struct = struct_type(dict.fromkeys([*fields, *self._added], Any))
         for name, kind in self.types.items():
             if name not in self._added:
-                self._typed_names[names[_column(header.number, names, name, "--column-type")]] = (
-                    kind
-                )
+                place = _column(header.number, fields, name, "--column-type")
+                self._typed_names[fields[place]] = kind
         if self.time_field is not None and self.time_field not in self._added:
-            self._time_column = _column(header.number, names, self.time_field, "--timestamp-field")
+            self._time_column = _column(header.number, fields, self.time_field, "--timestamp-field")
         if self.key_field is not None and self.key_field not in self._added:
-            self._key_column = _column(header.number, names, self.key_field, "--key-field")
+            self._key_column = _column(header.number, fields, self.key_field, "--key-field")
 
-    def _check_names(self, number: int) -> None:
+    def _check_names(self, number: int, source: _Lines) -> None:
         """Refuse a first row that may be data, or the upper row of a header."""
-        if numbers := list(filter(looks_like_number, self._names)):
-            problem = f"has {listed(numbers[:1])}, so it may not be a header row"
+        next(source.ahead(), None)  # a pipe's header row may arrive by itself
+        if value := value_among(self._names, self._sample(source.unread, self.separator)):
+            problem = f"has {listed([value])}, so it may not be a header row"
             hint = "if the file has none, give its names with --columns NAME,NAME"
         elif "" in self._names[1:]:
             problem = "is a header row with a column that has no name"
@@ -460,17 +535,6 @@ class CsvReader:
         else:
             return
         raise line_error(number, problem, f"{hint}; --columns {FIRST_ROW} takes it as the header")
-
-    def _check_json_names(self, header: Row) -> None:
-        if any("\ufffd" in name for name in self._names):
-            raise line_error(header.number, "has a name that cannot be decoded", ENCODING_HINT)
-        seen = set()
-        for name in self._names:
-            if name in seen:
-                problem = f"has several columns named {name[:40]!r}"
-                hint = f"give each column its own name, and {_HEADER_HINT}"
-                raise line_error(header.number, problem, hint)
-            seen.add(name)
 
     def _check_for_title(self, number: int, text: bytes) -> None:
         unquoted = re.sub(rb'"[^"]*"', b"", text).decode(errors="replace").rstrip("\r\n")
@@ -499,14 +563,30 @@ class CsvReader:
             )
 
 
-def looks_like_number(cell: str) -> bool:
-    """Return True for a number, a date or a time, which a name or a unit is not."""
-    return re.fullmatch(r"[-+]?\d[\d.,:/ TZ+-]*", cell.strip()) is not None
+def _cells_between_tabs(line: str) -> list[str]:
+    """Split a line at each tab that is not inside a wholly quoted cell."""
+    return _CELL_BETWEEN_TABS.findall("\t" + line.rstrip("\r\n"))
 
 
-def _has_totals(cells: list[str]) -> bool:
-    label = next(filter(None, map(str.strip, cells)))
-    return label.casefold() in _TOTALS and any(re.search(r"\d", cell) for cell in cells)
+def _leaves_last_cell_open(line: str) -> bool:
+    return re.fullmatch(r' *"(?:[^"]|"")*+', _cells_between_tabs(line)[-1]) is not None
+
+
+def _numbered(names: list[str]) -> list[str]:
+    """Give a repeated name the first number that is free, as in `id`, `id.1`, `id.2`."""
+    fields = []
+    taken = set(names)
+    last_numbers: dict[str, int] = {}
+    for name in names:
+        field = name
+        number = last_numbers.get(name, 0)
+        while name in last_numbers and field in taken:
+            number += 1
+            field = f"{name}.{number}"
+        last_numbers[name] = number
+        taken.add(field)
+        fields.append(field)
+    return fields
 
 
 def _as_block(rows: list[Row]) -> Iterator[Block]:
@@ -514,13 +594,9 @@ def _as_block(rows: list[Row]) -> Iterator[Block]:
         yield Block(*zip(*rows, strict=True))
 
 
-def _first_cells(rows: Sequence[list[str]]) -> set[str]:
-    return {cells[0].strip().casefold() for cells in rows}
-
-
 def _trimmed(cells: list[str]) -> list[str]:
     names = [cell.strip() for cell in cells]
-    while not names[-1]:
+    while names and not names[-1]:
         names.pop()
     return names
 

@@ -60,6 +60,10 @@ def resume(
         # Release 0.6.0 stored the NULs as part of the first row.
         stream.seek(0)
         return resume(dataclasses.replace(reader, skips_hole=False), stream, stored, ignore)
+    if len(reader.csv_columns) == 1 and not reader.drops_empty_cell:
+        # Positions stored before 0.13.0 do not count the rows that are `""`.
+        stream.seek(0)
+        return resume(dataclasses.replace(reader, drops_empty_cell=True), stream, stored, ignore)
     return None
 
 

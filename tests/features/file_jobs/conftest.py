@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, Consumer
+from ringlog.services.files import first_pass
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 
@@ -58,6 +59,12 @@ def _in_the_folder(tmp_path, monkeypatch):
 def address(tmp_path_factory):
     with InProcessBroker(tmp_path_factory.mktemp("broker")) as broker:
         yield broker.address
+
+
+@pytest.fixture
+def unchecked(monkeypatch):
+    """Makes each file too large to be checked before it is sent."""
+    monkeypatch.setattr(first_pass, "MAX_CHECKED_BYTES", 0)
 
 
 @pytest.fixture

@@ -41,7 +41,7 @@ def test_a_string_that_is_not_utf8_is_set_aside_once(target):
     assert len(Path("bad").read_text().splitlines()) == 1
 
 
-def test_naming_the_branches_later_repeats_no_row(target):
+def test_naming_the_branches_later_repeats_no_row(target, unchecked):
     content = avro_file(["string", "bytes"], ["a"] * 200, sync_interval=100)
     append("in/a.avro", content[:-30])
     target.job("in", "--files-are=deliveries", "--no-avro-union-names", code=2)

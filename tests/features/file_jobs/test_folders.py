@@ -64,7 +64,7 @@ def test_named_files_get_the_fields_of_their_paths_as_typed(target, monkeypatch)
         (["a.jsonl", "README.md"], [], "README.md is not named like"),
         (["a.jsonl", "_delta_log/0.json"], [], "Delta Lake"),
         (["k=1/a.csv"], ["--format", "csv-text"], "--no-folder-fields"),
-        (["k=1/a.log"], [], "--no-folder-fields"),
+        (["k=1/a.log"], ["--folder-fields"], "--no-folder-fields"),
         (["k=%FF/a.jsonl"], [], "not UTF-8"),
         (["a.log"], ["--bad-rows", "in/bad"], "the next run would send it"),
     ],
@@ -87,3 +87,15 @@ def test_a_rotated_table_may_stand_among_logs(target):
     append("in/events.json.1", "2\n")
     target.produce("in")
     assert target.values() == [1, 2]
+
+
+@pytest.mark.parametrize("options", [[], ["--format=bytes"], ["--key-separator=:"]])
+def test_lines_of_text_get_no_fields(target, options):
+    target.produce(append("dag_id=sales/task.log", "INFO:started\n"), *options)
+    (record,) = target.records()
+    assert b":".join(filter(None, [record.key, record.value])) == b"INFO:started"
+
+
+def test_json_objects_get_fields_whatever_their_files_name(target):
+    target.produce(append("day=1/part-00000", '{"n": 2}\n'))
+    assert target.values() == [{"n": 2, "day": 1}]

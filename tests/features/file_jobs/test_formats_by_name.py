@@ -43,7 +43,10 @@ def test_each_file_gives_the_same_records(target, monkeypatch, encoding, ending,
         content = text.replace("\n", ending).replace("\x85", "\n").encode(encoding)
         append(f"in/{name}", content)
         append(f"in/{name}.gz", gzip.compress(content))
-    assert "warning" not in target.produce(*Path("in").iterdir(), "--key-field=id")
+    text = target.produce(*Path("in").iterdir(), "--key-field=id")
+    assert text.count("warning") == 4
+    assert "A.CSV: line 5 has only empty cells" in text
+    assert "A.CSV: line 6 repeats the header row" in text
     assert target.values() == ORDERS * 2 * len(FILES)
 
 
@@ -70,7 +73,20 @@ def test_the_output_of_consume_is_known_by_its_first_line(target):
         ("a.csv", "id,kg,n\n,-,-\na,1,2\nb,3,4\n", "units"),
         ("a.csv", "Size,Price\nkg,EUR\n1,2\n3,4\n", "second header"),
         ("a.csv", "id;price, EUR\n1;12,50\n", "--csv-separator"),
-        ("a.csv", "word\nWord\n", "--columns first-row"),
+        ("a.csv", "word\nword\n", "--columns first-row"),
+        ("a.csv", "ann@example.org,a\nben@example.org,b\n", "has 'ann@example.org', so"),
+        ("a.csv", "https://example.org/a\nhttps://example.org/b\n", "may not be a header"),
+        ("a.csv", "f47ac10b-58cc-4372-a567-0e02b2c3d479,a\nb,c\n", "may not be a header"),
+        ("a.csv", "ann,gold\nben,basic\ncora,gold\ndan,basic\n", "has 'gold', so"),
+        ("a.csv", "ann,2019,2021\nben,2018,2024\n", "may not be a header"),
+        ("a.csv", "ann,1900,2100\nben,35,40\n", "may not be a header"),
+        ("a.csv", "ann,6-4,7-5\nben,3-6,6-2\n", "may not be a header"),
+        ("a.csv", "ann,1,2,3\nben,7,4,9\n", "may not be a header"),
+        ("a.tsv", 'a\tb\n1\t"x\n2\n3\ty\n4\t27"\n', "with whole rows in between"),
+        ("a.tsv", 'a\tb\n1\tx\n2\t"cut of', "not valid CSV"),
+        ("a.txt", "name\tcity\nann\tBern\nben\tOslo\n", "--format csv"),
+        ("a.txt", "name\tage\nann\t31\nben\t28\n", "--format csv"),
+        ("a.jsonl", '{"a": 1}\n{"a": NaN}\n', "line 2 of the input has NaN"),
         ("a.csv", "name\nZoë\n".encode("cp1252"), "--encoding"),
         ("a.jsonl", '// orders\n{"a": 1}\n', "comment"),
         ("a.jsonl", '{"a": 1},\n', "trailing comma"),
@@ -90,7 +106,7 @@ def test_a_doubtful_file_is_refused_with_the_cause(target, name, content, cause)
         ("1;2\n", ["--columns=a,b"], [{"a": "1", "b": "2"}]),
         ("1;2\n", ["--columns=a", "--columns=b"], [{"a": "1", "b": "2"}]),
         ("land,2024\nNO,7\n", ["--columns=first-row"], [{"land": "NO", "2024": "7"}]),
-        ("word\nWord\n", ["--columns=first-row"], [{"word": "Word"}]),
+        ("word\nword\n", ["--columns=first-row"], [{"word": "word"}]),
         ("a,b\nTotal,1\n", ["--csv-keep-totals"], [{"a": "Total", "b": "1"}]),
         ("a,b\nTotal,1\nBP,2\n", [], [{"a": "Total", "b": "1"}, {"a": "BP", "b": "2"}]),
         ("a;b, c, d\n1;2\n", [], [{"a": "1", "b, c, d": "2"}]),
@@ -103,13 +119,13 @@ def test_unusual_csv_that_is_meant(target, content, options, values):
 
 
 @pytest.mark.parametrize("count", [1, 511, 512, 2000])
-def test_rows_of_totals_are_bad_rows(target, count):
-    append("a.csv", "a,b,c\n" + "x,y,1\n" * count + ",Subtotal,1\nx,y,1\nTotal,all,2\n\n")
-    assert "set 2 bad rows aside" in target.produce("a.csv", "--bad-rows=bad")
-    assert target.values() == [{"a": "x", "b": "y", "c": "1"}] * (count + 1)
+def test_only_the_last_row_can_be_totals(target, count):
+    append("a.csv", "a,b,c\n" + "x,y,1\n" * count + "total,,1\nx,y,1\nTotal,all,2\n\n")
+    assert "set 1 bad row aside" in target.produce("a.csv", "--bad-rows=bad")
+    assert [one["a"] for one in target.values()] == ["x"] * count + ["total", "x"]
 
 
-def test_skip_is_not_taken_for_a_way_to_leave_out_the_header(target):
+def test_skip_is_not_taken_for_a_way_to_leave_out_the_header(target, unchecked):
     assert "never sent" in target.produce(append("a.csv", "a,b\n1,2\n3\n"), "--skip=1", code=2)
     assert target.produce("a.csv", code=2).count("--format csv ") == 1
 

@@ -37,7 +37,7 @@ def test_each_delivery_is_sent_whole_and_once(target):
     assert target.values() == [1, 1, 1, 2]
 
 
-def test_an_interrupted_delivery_is_continued(target):
+def test_an_interrupted_delivery_is_continued(target, unchecked):
     options = (write("a", '{"id": 1}\n{}\n'), "--key-field=id", DELIVERIES)
     for _ in range(2):
         assert "warning" not in target.job(*options, code=2)

@@ -93,7 +93,9 @@ def test_a_value_that_only_mentions_the_columns_of_an_export_is_sent(site):
 
 
 @pytest.mark.parametrize("stored", [1, 2])
-def test_the_command_that_resumes_an_export_still_reads_it_as_one(site, stored):
+def test_the_command_that_resumes_an_export_still_reads_it_as_one(site, monkeypatch, stored):
+    monkeypatch.setattr("ringlog.services.files.first_pass.MAX_CHECKED_BYTES", 0)
+    monkeypatch.chdir(site.folder)  # the printed command names a file for bad rows
     values = [{"n": n} for n in range(3)]
     site.send(values, key="k")
     site.admin.create_topic("copy")

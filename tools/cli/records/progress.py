@@ -34,9 +34,27 @@ def progress(
         yield _ProgressLines(total, sent).advance
 
 
-def resume_advice(inputs: InputFiles) -> Callable[[int], str]:
-    """Return a function that says how to continue after a number of records."""
-    is_repeatable = STDIN not in inputs.paths and None not in inputs.sizes
+@contextmanager
+def check_progress(total_bytes: int, *, quiet: bool) -> Iterator[Callable[[int], object]]:
+    """Like `progress`, for the check before the first send."""
+    if quiet or not total_bytes:
+        yield ignore
+    elif sys.stderr.isatty():
+        with bar("checking", total_bytes) as advance:
+            yield advance
+    else:
+        yield _ProgressLines(total_bytes, None).advance
+
+
+def resume_advice(inputs: InputFiles, needed: Callable[[], list[str]]) -> Callable[[int], str]:
+    """Return a function that says how to continue after a number of records.
+
+    `needed` returns the options without which the command would stop at the same row.
+    """
+    # The name of any other pipe, such as /dev/fd/63, means nothing in a later command.
+    sizes = zip(inputs.paths, inputs.sizes, strict=True)
+    is_repeatable = all(size is not None or path == STDIN for path, size in sizes)
+    action = "pipe the same input to" if STDIN in inputs.paths else "run"
     commands = {
         form: _command_around_skip(inputs.arguments, form or inputs.options.form)
         for form in (None, "csv", "export")
@@ -45,10 +63,11 @@ def resume_advice(inputs: InputFiles) -> Callable[[int], str]:
     def advice(skip: int) -> str:
         # Without a format, `--skip 1` is refused as an attempt to skip the header row.
         before, after = map(shell.join, commands[inputs.csv_kind() if skip == 1 else None])
+        added = shell.join([*needed(), "--skip", str(skip)])
         # `say` escapes control characters, which would change the command.
         if is_repeatable and escape_text(before + after) == before + after:
-            return f"to resume, run: {before} --skip {skip} {after}".rstrip()
-        return f"to resume, send the same input with --skip {skip}"
+            return f"to resume, {action}: {before} {added} {after}".rstrip()
+        return f"to resume, send the same input with {added}"
 
     return advice
 
@@ -60,7 +79,8 @@ def command_with_format(inputs: InputFiles, form: str | None) -> str:
 
 
 class _ProgressLines:
-    def __init__(self, total_bytes: int | None, sent: Callable[[], int]) -> None:
+    def __init__(self, total_bytes: int | None, sent: Callable[[], int] | None) -> None:
+        """Without `sent`, the lines are about the check."""
         self._total_bytes = total_bytes
         self._sent = sent
         self._read_bytes = 0
@@ -71,8 +91,11 @@ class _ProgressLines:
         if time.monotonic() >= self._due_s:
             self._due_s = time.monotonic() + PROGRESS_INTERVAL_S
             share = f" ({self._read_bytes / self._total_bytes:.0%})" if self._total_bytes else ""
-            records = counted(self._sent(), "record")
-            say(f"read {self._read_bytes / 1e6:,.0f} MB{share}, {records} so far")
+            done = f"{self._read_bytes / 1e6:,.0f} MB{share}"
+            if self._sent is None:
+                say(f"checked {done}")
+            else:
+                say(f"read {done}, {counted(self._sent(), 'record')} so far")
 
 
 def _command_around_skip(paths: Sequence[str], form: str | None) -> tuple[list[str], list[str]]:
@@ -81,7 +104,7 @@ def _command_around_skip(paths: Sequence[str], form: str | None) -> tuple[list[s
     values = {**context.params, "credentials": os.environ.get("RINGLOG_CREDENTIALS")}
     if named := named_context():
         values["context"] = named.name
-    files = [f"./{path}" if path.startswith("-") else path for path in paths]
+    files = [f"./{path}" if path.startswith("-") and path != STDIN else path for path in paths]
     topic = context.params["topic"]
     words: list[str] = []
     for option in context.command.params:

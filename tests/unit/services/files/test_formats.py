@@ -9,6 +9,7 @@ import uuid
 import pytest
 
 from ringlog.client import Admin, BatchProducer
+from ringlog.services.files import first_pass
 from ringlog.services.files.formats import lines
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
@@ -53,6 +54,12 @@ class Shell:
 
     def stored(self):
         return self.consume(self.topic, *ALL, "--template", "{key}>{value}", "--delimiter", "|")
+
+
+@pytest.fixture
+def unchecked(monkeypatch):
+    """Makes each file too large to be checked before it is sent."""
+    monkeypatch.setattr(first_pass, "MAX_CHECKED_BYTES", 0)
 
 
 @pytest.fixture
@@ -155,7 +162,7 @@ def test_csv_options(shell, content, options, stored):
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 1000])
-def test_gzip_is_read_and_a_cut_off_line_is_not_sent(shell, monkeypatch, chunk_bytes):
+def test_gzip_is_read_and_a_cut_off_line_is_not_sent(shell, unchecked, monkeypatch, chunk_bytes):
     monkeypatch.setattr(lines, "CHUNK_BYTES", chunk_bytes)
     shell.produce(gzip.compress(b"id,n\na,") + gzip.compress(b"1\n") + bytes(9), *CSV)
     shell.produce(gzip.compress(b"b\n"), name="log.gz")
@@ -209,8 +216,7 @@ def test_record_without_a_key_for_a_compacted_topic_names_the_key_options(shell)
         (b"n,id\nid,n\n7,x\n", CSV, "the columns in another order"),
         (b"Stock\nn;id\n", CSV[:2], "the first row has only one"),
         (b"Stock,\nn,id\n", CSV[:2], "the first row has only one"),
-        (b'id\tn\n7\t"A" side\n', CSV, "--csv-no-quotes"),
-        (b"id,n,n\n1,2,3\n", [*CSV, "--format=csv"], "several columns named 'n'"),
+        (b'id,n\n7,"A" side\n', CSV, "--csv-no-quotes"),
         (b"id,\n1,2\n", [*CSV, "--format=csv"], "the header row names 1 column"),
         (b"id,\xe4\n1,2\n", [*CSV, "--format=csv"], "--encoding"),
         (b"a\n", ["--format=value", "--csv-as-json"], "applies only to CSV"),
@@ -227,7 +233,7 @@ def test_invalid_input_is_named_and_not_sent(shell, content, options, message):
     assert shell.stored() == b""
 
 
-def test_resuming_as_advised_stores_each_record_once(shell):
+def test_resuming_as_advised_stores_each_record_once(shell, unchecked):
     content = b"id,n\na,1\n\n,2\nc,3\n,4\ne,5\n"
     assert shell.produce(content, *CSV, code=Exit.USAGE).endswith("--skip 1\n")
     content = content.replace(b",2", b"b,2")

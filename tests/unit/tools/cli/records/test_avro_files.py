@@ -25,6 +25,7 @@ from tests.unit.tools.cli.records.test_first_try import records
 
 address = test_formats.address
 shell = test_formats.shell
+unchecked = test_formats.unchecked
 
 AT = datetime(2026, 1, 31, 8, 0, 0, 120_000, tzinfo=UTC)
 AT_MS = 1_769_846_400_120
@@ -111,7 +112,7 @@ def test_nested_keys_bad_rows_and_skip(shell, tmp_path):
     content = avro_file(schema, [{"user": {"id": 1}}, {"user": None}, {"user": {"id": 3}}])
     assert "it has 'user'" in shell.produce(content, "--key-field=user.di", code=Exit.USAGE)
     assert "row 2 of the input" in shell.produce(content, "--key-field=user.id", code=Exit.USAGE)
-    shell.produce(content, "--key-field=user.id", "--skip=1", f"--bad-rows={tmp_path}/bad")
+    shell.produce(content, "--key-field=user.id", f"--bad-rows={tmp_path}/bad")
     assert [one.key for one in records(shell)] == [b"1", b"3"]
     assert json.loads((tmp_path / "bad").read_text())["row"] == '{"user":null}'
 
@@ -207,7 +208,6 @@ def test_a_string_that_is_not_utf8_makes_one_bad_row(shell, tmp_path, kind, good
     content = avro_file(record(text=kind), rows).replace(b"Zo?", b"Zo\xeb")
     error = shell.produce(content, code=Exit.USAGE)
     assert "row 2 of the input has a string that is not UTF-8" in error
-    assert "no row from 1 on was sent" in error
     assert values(shell) == []
     shell.produce(content, "--skip=2")
     shell.produce(content, f"--bad-rows={tmp_path}/bad")
@@ -216,13 +216,12 @@ def test_a_string_that_is_not_utf8_makes_one_bad_row(shell, tmp_path, kind, good
     assert json.loads(aside.replace(b"Zo\xeb", b"Zo?")) == rows[1]
 
 
-def test_a_string_that_is_not_utf8_stops_the_command_after_the_earlier_blocks(shell):
+def test_a_string_that_is_not_utf8_is_located_in_a_later_block(shell):
     rows = ["Zo?" if number == 90 else f"row {number:03}" for number in range(100)]
     content = avro_file("string", rows, sync_interval=320).replace(b"Zo?", b"Zo\xeb")
     error = shell.produce(content, code=Exit.USAGE)
     assert "row 91 of the input" in error
-    assert "no row from 81 on was sent" in error
-    assert values(shell) == rows[:80]
+    assert values(shell) == []
 
 
 def test_a_map_key_that_is_not_utf8_stops_a_recursive_schema_at_its_row(shell):
@@ -276,7 +275,7 @@ def damaged_files():
 
 
 @pytest.mark.parametrize(("content", "start"), list(damaged_files()))
-def test_damage_is_located_and_its_block_is_not_sent(shell, content, start):
+def test_damage_is_located_and_its_block_is_not_sent(shell, unchecked, content, start):
     error = shell.produce(content, code=Exit.USAGE)
     assert f"in the block at byte {start}, from row 101 on" in error
     assert values(shell) == ROWS[:100]

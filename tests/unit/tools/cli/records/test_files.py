@@ -28,6 +28,7 @@ from tests.unit.services.files import test_formats
 
 address = test_formats.address
 shell = test_formats.shell
+unchecked = test_formats.unchecked
 
 CODECS = {"gzip": gzip, "bzip2": bz2, "xz": lzma, "zstd": zstd}
 AT = datetime(2026, 1, 31, 8, tzinfo=UTC)
@@ -130,13 +131,14 @@ def test_parquet_from_pandas_keeps_a_named_index_and_no_row_numbers(shell):
     assert shell.stored() == b'2>{"n":0,"id":2}|3>{"n":0,"id":3}|4>{"id":4}|'
 
 
-def test_the_command_to_resume_names_the_servers_of_the_environment(shell, monkeypatch):
+def test_the_command_to_resume_names_the_servers_of_the_environment(shell, unchecked, monkeypatch):
     shell.produce(b"")
     monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", shell.address)
     arguments = ["produce", shell.topic, saved("rows", b"a:1\nb\n"), "--key-separator", ":"]
     with redirect_stderr(io.StringIO()) as errors:
         assert main(arguments) == Exit.USAGE
-    assert printed_command(errors.getvalue()) == [*arguments, "-b", shell.address, "--skip", "1"]
+    added = ["-b", shell.address, "--bad-rows", "_bad-rows.jsonl", "--skip", "1"]
+    assert printed_command(errors.getvalue()) == [*arguments, *added]
 
 
 def test_each_csv_file_has_its_own_header_row(shell):
@@ -258,13 +260,13 @@ def test_a_bad_row_that_cannot_be_written_is_not_skipped(shell):
     assert error.endswith("--skip 1\n")
 
 
-def test_the_printed_command_resumes_in_a_later_file(shell):
+def test_the_printed_command_resumes_in_a_later_file(shell, unchecked):
     table = parquet([{"id": n} for n in (2, 3, 4, None, 5)], row_group_size=2)
     files = (saved("it's a table", table), saved("last", b'{"id": 6}'))
     options = ("--key-field", "id", "--header", "from=a b")
     error = shell.produce(b'{"id": 1}', *files, *options, code=Exit.USAGE)
     assert "it's a table: row 4 of the input has nothing" in error
-    assert main([*printed_command(error), "--bad-rows", "bad"]) == Exit.DONE
+    assert main(printed_command(error)) == Exit.DONE
     found = [(int(one.key), dict(one.headers)) for one in records(shell)]
     assert found == [(number, {"from": b"a b"}) for number in range(1, 7)]
 
@@ -291,5 +293,6 @@ def test_the_printed_command_resumes_after_a_signal(shell):
 def test_progress_without_a_terminal(shell, monkeypatch):
     monkeypatch.setattr("ringlog.tools.cli.records.progress.PROGRESS_INTERVAL_S", 0)
     table = saved("table", parquet([{"n": 1}]))
-    assert "(100%), 2 records so far" in shell.produce(b"a\n", table)
+    text = shell.produce(b"a\n", table)
+    assert text.index("checked 0 MB (100%)") < text.index("(100%), 2 records so far")
     assert shell.produce(b"a\n", table, "--quiet") == ""

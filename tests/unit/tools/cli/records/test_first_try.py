@@ -76,8 +76,8 @@ def test_a_key_field_in_a_document_gets_the_same_advice(shell):
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_each_item_of_an_array_is_a_record(shell, monkeypatch, chunk_bytes, encoding):
     monkeypatch.setattr(lines, "CHUNK_BYTES", chunk_bytes)
-    items = ['{"a":[1.10,"ä ]\\" ,"]}', "1" * 40 + ".5e+3", '[NaN,"a b"]', "null", '"\\ud83d"']
-    content = "[\n " + " ,\r\n".join(items).replace(":[", " :\n [ ").replace("N,", "N , ") + "]\n"
+    items = ['{"a":[1.10,"ä ]\\" ,"]}', "1" * 40 + ".5e+3", '[1,"a b"]', "null"]
+    content = "[\n " + " ,\r\n".join(items).replace(":[", " :\n [ ").replace("[1,", "[1 , ") + "]\n"
     shell.produce(content.encode(encoding), *ARRAY)
     shell.produce(b" [ ] ", *ARRAY)
     assert [one.value.decode() for one in records(shell)] == items
@@ -89,12 +89,14 @@ def test_each_item_of_an_array_is_a_record(shell, monkeypatch, chunk_bytes, enco
         ('{"items": []}', ARRAY, "not a JSON array"),
         ("[1, 23", ARRAY, "item 2 of the input is followed by the end"),
         ("[1,]", ARRAY, "item 2 of the input is not valid JSON"),
+        ("[1, NaN]", ARRAY, "item 2 of the input has NaN"),
+        ('["\\ud83d"]', ARRAY, "half a surrogate pair"),
         ("[1] [2]", ARRAY, "continues after"),
         ('[{"id": 1}, {}]', (*ARRAY, "--key-field", "id"), "item 2 of the input has no field"),
         ("at,wind\nUTC,m/s\n1,2\n3,4\n", (*CSV, "--timestamp-field", "at"), "units"),
         ("at,wind\n,m/s\na,1\nb,2\n", (*CSV, "--column-type", "wind=float"), "units"),
         ("Place,,Wind\nid,name,max\n", (*CSV, "--key-field", "id"), "second header"),
-        ("Wind,Wind\nmin,max\n", (*CSV, "--csv-as-json"), "second header"),
+        ("Wind,Wind\nmin,max\n1,2\n3,4\n", (*CSV, "--csv-as-json"), "second header"),
         ("at,n\n45355.5,1\n", (*CSV, "--timestamp-field", "at"), "day number for 2024-03-04"),
         ("at,n\n04/03/2024,1\n", (*CSV, "--timestamp-field", "at"), "the day or the month"),
         ("a;b\n1;2,5\n", (*CSV, "--column-type", "b=float"), "'2,5' in the column 'b'"),

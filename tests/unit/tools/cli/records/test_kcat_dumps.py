@@ -62,9 +62,9 @@ def test_bytes_that_another_tool_has_replaced_make_a_bad_row(shell, rest, replac
     about_it = line(rb'"payload":"the text \\ufffd"')
     error = shell.produce(about_it + line(rest % replaced), *KCAT, code=Exit.USAGE)
     assert "line 2 of the input has the character U+FFFD" in error
-    assert len(records(shell)) == 1
+    assert not records(shell)
     shell.produce(line(rest % replaced), *KCAT, "--encoding=utf-8")
-    assert len(records(shell)) == 2
+    assert len(records(shell)) == 1
 
 
 def test_a_record_may_be_smaller_than_its_escapes(shell):
@@ -109,7 +109,7 @@ def test_a_bad_line_is_named(shell, bad, cause):
     error = shell.produce(line(b'"payload":"good"') + bad, *KCAT, code=Exit.USAGE)
     assert "line 2 of the input" in error
     assert cause in error
-    assert shell.stored() == b">good|"
+    assert not records(shell)
 
 
 def test_a_dump_is_known_by_its_first_line(shell):

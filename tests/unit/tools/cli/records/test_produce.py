@@ -20,7 +20,8 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.health import Health
-from ringlog.services.files import deliveries
+from ringlog.client.metrics import ProducerMetrics
+from ringlog.services.files import deliveries, first_pass
 from ringlog.services.files.deliveries import DeliveryTracker
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
@@ -206,6 +207,9 @@ class Producer:
     def health(self) -> Health:
         return self.state
 
+    def metrics(self) -> ProducerMetrics:
+        return ProducerMetrics(records_sent=len(self.sent))
+
     def close(self, timeout: float | None = None) -> None:
         self.closed_within.append(timeout)
         if len(self.closed_within) == 1 and timeout is not None:
@@ -215,6 +219,8 @@ class Producer:
 @pytest.fixture
 def producer(monkeypatch: pytest.MonkeyPatch) -> type[Producer]:
     monkeypatch.setattr(produce, "BatchProducer", Producer)
+    monkeypatch.setattr(produce, "_topic_config", lambda *_: {})
+    monkeypatch.setattr(first_pass, "MAX_CHECKED_BYTES", 0)
     Producer.made, Producer.outcomes, Producer.raises, Producer.ended = [], {}, {}, True
     return Producer
 
@@ -346,7 +352,8 @@ def test_ctrl_c_after_an_error_reports_where_to_resume(
     assert code == Exit.INTERRUPTED
     assert err == (
         "ringlog produce: interrupted; the first 1 records are stored; resume at record 2; "
-        "to resume, run: ringlog produce orders input --key-separator : --quiet --skip 1\n"
+        "to resume, run: ringlog produce orders input --key-separator : --quiet "
+        "--bad-rows _bad-rows.jsonl --skip 1\n"
     )
 
 

@@ -12,19 +12,20 @@ from msgspec.structs import replace
 from ringlog.client.errors import ClientError, InvalidArgument, RinglogError, reworded, some_of
 from ringlog.client.jobs.positions import FileState, JobFormat, file_state
 from ringlog.client.jobs.writer import STEP_BYTES, JobWriter, Step
-from ringlog.services.files.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
+from ringlog.services.files import first_pass
+from ringlog.services.files.bad_rows import InputRow, JobBadRows
 from ringlog.services.files.blocks import Block, ready_to_send
 from ringlog.services.files.folders import InputFile
 from ringlog.services.files.formats.archives import DamagedArchive
-from ringlog.services.files.input_files import InputFiles
+from ringlog.services.files.formats.input_formats import InputFormat
+from ringlog.services.files.input_files import InputFiles, ignore
 from ringlog.services.files.jobs.contents import UNREADABLE, Contents, Resumed, advanced, resume
 from ringlog.services.files.jobs.field_types import earlier_types, type_warnings
 from ringlog.services.files.jobs.matching import match
 from ringlog.services.files.jobs.snapshots import FileChanged, snapshot_of
 from ringlog.services.files.jobs.tasks import Rules, Task, paths_of
 from ringlog.services.files.jobs.uploads import Uploads, age_s
-from ringlog.tools.cli.output import counted, say
-from ringlog.tools.cli.records.tombstones import warn_about_tombstones
+from ringlog.services.files.topic_limits import TopicLimits
 
 IDLE_S = 3600
 """After this long without a change, a whole CSV row needs no line ending."""
@@ -44,7 +45,11 @@ class FileJob:
     rules: Rules
     format: JobFormat
     are_files_complete: bool
+    limits: TopicLimits
     report: Callable[[str], object]
+    say: Callable[[str], object]
+    """Unlike `report`, it also prints with `--quiet`."""
+    on_first_tombstone: Callable[[], object]
     waiting: int = 0
     """The number of last rows that were held back."""
     _uploads: Uploads = dataclasses.field(default_factory=Uploads)
@@ -76,7 +81,7 @@ class FileJob:
         pending = [one.file.file._replace(header=one.header) for one in others if one.needs_reading]
         self.inputs.check_starts(pending, allows_damage=True)
         for warning in [*type_warnings(pending), *plan.warnings]:
-            say(f"warning: {warning}")
+            self.say(f"warning: {warning}")
         for note in plan.notes:
             self.report(note)
         self._warn_of_skips([one for one in others if one.is_guessed and one.start.rows])
@@ -112,14 +117,14 @@ class FileJob:
             and (age_s(task.file) < min_age_s or self._uploads.is_running(task.file))
         ]
         if young:
-            say(f"warning: left for a later run because of --min-age: {paths_of(young)}")
+            self.say(f"warning: left for a later run because of --min-age: {paths_of(young)}")
         left = set(young)
         return [task for task in tasks if task not in left and task.original not in left]
 
     def _warn_of_skips(self, tasks: list[Task]) -> None:
         if tasks:
-            rows = counted(sum(task.start.rows for task in tasks), "row")
-            say(
+            rows = _rows(sum(task.start.rows for task in tasks))
+            self.say(
                 f"warning: skipping {rows} at the start of {paths_of(tasks)} as already sent: an "
                 "unfinished delivery has changed, and counts as corrected"
             )
@@ -133,7 +138,7 @@ class FileJob:
             one.file and one.file.copy_of == part for one in positions.values()
         ):
             # No later run reports this, and this one may not reach its end.
-            say(f"{state.name} was replaced before all its rows were sent")
+            self.say(f"{state.name} was replaced before all its rows were sent")
             self._lost.append(f"{state.name} after row {stored.rows}")
         self.writer.add(Step(part, replace(stored, file=state)))
 
@@ -164,7 +169,7 @@ class FileJob:
         text = f"{task.file.file.path} is a copy of {original.file.file.path}"
         is_doubtful = self.rules.files_are not in {"truncated-logs", "deliveries"}
         if is_doubtful and original.file.is_newer_than(task.file):
-            say(
+            self.say(
                 f"warning: {text}; if that log was truncated and has repeated these rows, they "
                 "are skipped, which --files-are truncated-logs prevents"
             )
@@ -188,7 +193,7 @@ class FileJob:
         file = task.file
         earlier = file_state(task.part, task.start).name
         if task.start.rows and earlier != file.name:
-            rows = counted(task.start.rows, "row")
+            rows = _rows(task.start.rows)
             self.report(f"{file.file.path} was {earlier!r}, and continues after its {rows}")
         if not task.needs_reading:
             on_read(file.status.st_size)
@@ -212,6 +217,7 @@ class FileJob:
         )
         with file.open() as stream:
             try:
+                on_read = self._check_delivery(task, reader, on_read)
                 if resumed := resume(reader, stream, task.start, on_read):
                     if reader.lacks_header and not task.start.rows:
                         self.report(f"{file.file.path} has no header row, and gets its log's")
@@ -229,11 +235,36 @@ class FileJob:
             except UNREADABLE as error:
                 raise reworded(error, about=file.file.path) from None
 
+    def _check_delivery(
+        self, task: Task, reader: InputFormat, on_read: Callable[[int], object]
+    ) -> Callable[[int], object]:
+        """Raise the error that would stop a delivery halfway. Return `on_read` for the sending.
+
+        A log is not checked, since its rows before a bad one stay as they are.
+        """
+        is_small = task.file.status.st_size <= first_pass.MAX_CHECKED_BYTES
+        if self.rules.files_are != "deliveries" or not is_small:
+            return on_read
+
+        def on_half(size_bytes: int) -> None:
+            on_read(size_bytes // 2)
+
+        with task.file.open() as stream:
+            silent = dataclasses.replace(reader, warn=ignore)
+            if resumed := resume(silent, stream, task.start, on_half):
+                for one in first_pass.parsed_rows([(reader.path, resumed.rows)], self.limits):
+                    if isinstance(one.records, RinglogError) and self.bad_rows is None:
+                        error = first_pass.with_bad_rows_hint(one.records)
+                        # The caller names the file only in the errors of reading.
+                        is_named = isinstance(error, UNREADABLE)
+                        raise reworded(error, about="" if is_named else reader.path)
+        return on_half
+
     def _rest(self, task: Task, resumed: Resumed, state: FileState) -> Iterator[Step]:
         file = task.file.file
         position = replace(resumed.position, file=state)
         if position.rows < task.start.rows:
-            say(
+            self.say(
                 f"warning: {file.path}: row {task.start.rows} was sent without a line ending and "
                 "has grown since, so it is sent again"
             )
@@ -252,7 +283,7 @@ class FileJob:
             self._cut_off.append(file.path)
             state = replace(state, was_open=True)  # so the next run continues it
         else:
-            say(
+            self.say(
                 f"warning: {file.path}: the last line has no line ending, and waits for one or for "
                 "the file's rotation; if nothing is writing to the files, add --complete-files"
             )
@@ -278,13 +309,13 @@ class FileJob:
             refuse = partial(self._refuse, part, file, Block(block.numbers, block.rows), first)
             if isinstance(parsed, RinglogError):
                 if self.bad_rows is None:
-                    raise reworded(parsed, hint=f"{parsed.hint}; {BAD_ROWS_HINT}")
+                    raise first_pass.with_bad_rows_hint(parsed)
                 refuse(0, parsed)
                 yield Step(part, position)
                 continue
             if not (self._has_sent_tombstone or all(parsed.values)) and None in parsed.values:
                 self._has_sent_tombstone = True
-                warn_about_tombstones()
+                self.on_first_tombstone()
             size_bytes = sum(map(len, block.rows))
             if parsed.values is not block.rows:  # both are held until the commit
                 size_bytes += sum(map(len, filter(None, parsed.values)))
@@ -296,8 +327,7 @@ class FileJob:
     ) -> None:
         row = InputRow(file.path, block.numbers[index], block.rows[index])
         if self.bad_rows is None:
-            hint = f"{error.hint}; {BAD_ROWS_HINT}"
-            raise reworded(error, about=f"{row.path}:{row.number}", hint=hint)
+            raise reworded(first_pass.with_bad_rows_hint(error), about=f"{row.path}:{row.number}")
         self.bad_rows.add_once(row, error, part, first + index)
 
     def _raise_problems(self, tasks: list[Task]) -> None:
@@ -317,7 +347,7 @@ class FileJob:
             errors.append(ClientError(problem, hint=hint))
         errors += [self._rewritten(task) for task in tasks if task.is_rewritten]
         for error in errors[:-1]:
-            say(error.cause)
+            self.say(error.cause)
         if errors:
             raise errors[-1]
 
@@ -338,10 +368,14 @@ class FileJob:
             )
         return InvalidArgument(
             f"{task.file.file.path}: the file was rewritten, or is read with other options: job "
-            f"{self.writer.name!r} has sent {counted(stored.rows, 'row')} of another {name!r}",
+            f"{self.writer.name!r} has sent {_rows(stored.rows)} of another {name!r}",
             hint="if it was rotated, name the rotated files too; if each new file has this name, "
             f"add --files-are deliveries, or --reused-names for a log; {send_all}",
         )
+
+
+def _rows(count: int) -> str:
+    return "1 row" if count == 1 else f"{count} rows"
 
 
 def _halved(block: Block) -> Iterator[Block]:
