@@ -13,8 +13,9 @@ from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.client.errors import PartitionDamaged
-from ringlog.client.protocol.offset_gaps import count_records, gaps_in
+from ringlog.client.protocol.offset_gaps import Gaps, count_records, gaps_in
 from ringlog.registry.model import TopicState
+from ringlog.storage.log.tally import Reader
 
 CATCH_UP_S = 0.5
 """Time that a follower gets to store what was committed when the scrape began.
@@ -54,8 +55,7 @@ def _topics(context: Context, core: BrokerCore, behind: list[_Behind]) -> Iterat
             partition = slot.partition
             if partition is not None and partition.closed_by is None and partition.is_leader:
                 led += 1
-                unused = gaps.get(partition.key.partition, ())
-                records += count_records(unused, partition.first_offset, partition.high_watermark)
+                records += _retained_records(partition, gaps.get(partition.key.partition, ()))
                 size_bytes += partition.log.size_bytes
                 if (history := partition.settings.history) is not None:
                     remote_bytes += history.row(partition.key.partition).size_bytes
@@ -77,6 +77,15 @@ def _topics(context: Context, core: BrokerCore, behind: list[_Behind]) -> Iterat
     yield Sample("partitions_hosted", hosted)
     yield Sample("partitions_led", led)
     yield Sample("partitions_damaged", damaged + len(core.partitions.damage_handler.unrepaired()))
+
+
+def _retained_records(partition: Partition, gaps: Gaps) -> int:
+    """Return the lower of two upper bounds. The tally lacks the gaps from before the start."""
+    start, end = partition.first_offset, partition.high_watermark
+    if start >= end:
+        return 0
+    tallied, _ = partition.log.tally.count(start, end, Reader(None))
+    return min(tallied, count_records(gaps, start, end))
 
 
 def _slow_followers(slot: ReplicaSlot, partition: Partition) -> list[str]:

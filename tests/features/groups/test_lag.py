@@ -10,6 +10,7 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.protocol.record_counts import CountedPartition, CountRecordsRequest
 from ringlog.client.runtime.config import ClientConfig
+from tests.features.metrics.scraping import Scrape
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 
@@ -29,8 +30,14 @@ def transact(broker, transactions):
 
 
 def test_transaction_markers_are_no_lag(tmp_path):
-    with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
+    with (
+        InProcessBroker(tmp_path, metrics_listen="127.0.0.1:0") as broker,
+        Admin(broker.address) as admin,
+    ):
         transact(broker, 5)
+        scrape = Scrape(broker.server.metrics_endpoint)
+        assert scrape("retained_records", topic="orders") == 5
+        assert scrape("group_lag_records", group="billing", topic="orders") == 5
         assert admin.describe_group("billing").lag == 5
         topic = admin.describe_topic("orders")
         assert topic.partitions[0].records == 5
