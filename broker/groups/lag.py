@@ -12,7 +12,7 @@ from ringlog.broker.groups.log_ends import LeadersOf, LogEndTracker
 from ringlog.broker.groups.record_counts import Respond
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.network.internal_client import InternalClient
-from ringlog.client.fetch.record_counts import TIMEOUT_MS, CountRequests, count_offsets
+from ringlog.client.group.record_counts import TIMEOUT_MS, CountRequests, count_offsets
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.group_admin import DescribeGroupResponse
 from ringlog.client.protocol.record_counts import (

@@ -17,8 +17,8 @@ from ringlog.broker.runtime.coroutines import Pending, Task
 from ringlog.broker.runtime.error_codes import is_known
 from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import BrokerError, InvalidRequest
-from ringlog.client.fetch.record_counts import count_offsets
 from ringlog.client.group.offset_ranges import RangeSet
+from ringlog.client.group.record_counts import count_offsets
 from ringlog.client.protocol.offset_gaps import Gaps
 from ringlog.client.protocol.record_counts import (
     MAX_COUNTED_PARTITIONS,

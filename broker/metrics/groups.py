@@ -19,7 +19,7 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.metrics.catalogue import Sample
 from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.client.admin.dead_letter_topic import DeadLetterTopic, RedrivenOffsets
-from ringlog.client.fetch.record_counts import count_offsets
+from ringlog.client.group.record_counts import count_offsets
 from ringlog.client.protocol.groups import Rewinds, coordinator_partition
 from ringlog.client.protocol.offset_gaps import Gaps
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
