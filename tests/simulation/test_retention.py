@@ -50,7 +50,7 @@ MUTANTS = {
         HOLDS,
         "lacking_bytes // shares",
         "lacking_bytes * shares",
-        seed=1,
+        seed=3,
     ): "RT6",
     Mutant(
         "a deleted group keeps its hold",
