@@ -232,7 +232,7 @@ class Backend(ABC):
 
     @abstractmethod
     def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
-        """Create the topic if necessary and return a sender. Ignore unknown `options`."""
+        """Create the topic if necessary and return a sender."""
 
     @abstractmethod
     def open_receiver(self, subscription: Subscription) -> Receiver:

@@ -32,7 +32,7 @@ from ringlog.pubsub.backend import (
 from ringlog.pubsub.backends import load_backend
 from ringlog.pubsub.best_effort import Outbox
 from ringlog.pubsub.codec import Codec, codec_for
-from ringlog.pubsub.config import Config
+from ringlog.pubsub.config import Config, check_keywords
 from ringlog.pubsub.duplicates import DuplicateFilter
 from ringlog.pubsub.errors import Closed, LoginRefused, SchemaError, SubscriptionBusy
 from ringlog.pubsub.link import Link
@@ -577,6 +577,12 @@ class Consumer(_Closing, Generic[T]):
                     self._acked.forget(*self._scope)
 
 
+_PRODUCER_OPTIONS = ("send_timeout", "convert_text", "check_every_value", "chunking_enabled")
+_CONSUMER_OPTIONS = (
+    *("initial_position", "consumer_type", "temporary", "max_attempts"),
+    *("prefetch", "retry_backoff_ms", "ack_timeout_ms"),
+)
+
 _Client = TypeVar("_Client", bound=Producer[Any] | Consumer[Any])
 
 
@@ -611,6 +617,7 @@ class PubSub(_Closing):
             check_every_value: Refuse a message whose JSON does not read back equal.
             **options: `chunking_enabled=True` allows messages above the broker's size limit.
         """
+        check_keywords("producer option", options, _PRODUCER_OPTIONS)
         codec = codec_for(schema, convert_text=convert_text, check_every_value=check_every_value)
         with self._connected() as backend:
             producer = Producer(backend, parse_topic(topic), codec, send_timeout, options)
@@ -639,11 +646,12 @@ class PubSub(_Closing):
             temporary: Use a private subscription that ends with this consumer. Consumers of
                 `response` and `notify` topics always do.
             max_attempts: Dead-letter a message that has failed this many times.
-            **options: `prefetch`, `retry_backoff_ms` and `ack_timeout_ms`. Others are ignored.
+            **options: `prefetch`, `retry_backoff_ms` and `ack_timeout_ms`.
 
         Raises:
             SubscriptionBusy: the subscription is exclusive and has a consumer.
         """
+        check_keywords("consumer option", options, _CONSUMER_OPTIONS)
         parsed = parse_topic(topic)
         _check_choice("initial_position", initial_position, get_args(Position))
         _check_choice("consumer_type", consumer_type, get_args(ConsumerType))

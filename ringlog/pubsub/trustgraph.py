@@ -18,7 +18,7 @@ from typing import Any
 from ringlog._extras import install_packages_command
 from ringlog.pubsub.aio import get_async_pubsub
 from ringlog.pubsub.backends import BACKENDS
-from ringlog.pubsub.config import Config
+from ringlog.pubsub.config import SETTINGS, Config, check_keywords
 from ringlog.pubsub.sync import PubSub, check_max_attempts, get_pubsub
 from ringlog.pubsub.trustgraph_codec import TrustGraphCodec
 
@@ -82,6 +82,7 @@ def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> Non
         ImportError: TrustGraph is not installed, or its version is not supported.
     """
     check_max_attempts(max_attempts)
+    check_keywords("setting", config, SETTINGS)
     module, serializer = _import_trustgraph()
     _resolve_schema_names()
     default = str(config.get("pubsub_backend") or os.environ.get("PUBSUB_BACKEND") or "ringlog")
@@ -91,6 +92,7 @@ def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> Non
         settings = {**config, "pubsub_backend": default, **given}
         if settings["pubsub_backend"] in _OWN_BACKENDS:
             return _originals[name](**settings)
+        settings = dict.fromkeys(SETTINGS) | settings  # these are a processor's parsed arguments
         if name == "get_pubsub":
             return _adapt(_BlockingBackend(get_pubsub(**settings)), serializer, max_attempts)
         return _adapt(get_async_pubsub(**settings), serializer, max_attempts)

@@ -117,10 +117,28 @@ def test_token_goes_to_the_default_host_only_with_the_default_admin_url(monkeypa
 
 def test_processor_parameters_select_the_backend(monkeypatch, caplog):
     monkeypatch.setenv("PUBSUB_BACKEND", "memory")
-    with get_pubsub(id="chunker", ringlog_servers="misspelt") as pubsub:
+    parser = argparse.ArgumentParser()
+    add_args(parser)
+    parser.set_defaults(id="chunker", ringlog_servers="misspelt")
+    with get_pubsub(**vars(parser.parse_args([]))) as pubsub:
         assert not pubsub.topic_exists("never-created")
     (warning,) = caplog.messages
     assert "'ringlog_servers'" in warning
+
+
+@pytest.mark.parametrize("name", ["backend", "rabbitmq_ssl", "ringlog_servers", "host"])
+def test_unknown_settings_are_refused(name):
+    with pytest.raises(TypeError, match=f"Unknown setting '{name}'.*ringlog_bootstrap_servers"):
+        get_pubsub(pubsub_backend="memory", **{name: "x"})
+
+
+def test_unknown_options_are_refused_before_anything_is_created():
+    with get_pubsub(pubsub_backend="memory") as pubsub:
+        with pytest.raises(TypeError, match=r"option 'initial_postion'.*initial_position"):
+            pubsub.create_consumer("misspelt", "indexer", bytes, initial_postion="earliest")
+        with pytest.raises(TypeError, match=r"option 'chunking'.*chunking_enabled"):
+            pubsub.create_producer("misspelt", bytes, chunking=True)
+        assert not pubsub.topic_exists("misspelt")
 
 
 def test_bad_settings_are_refused():
