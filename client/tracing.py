@@ -264,7 +264,6 @@ def _span_headers() -> Headers:
 
 def _end_when_stored(span: trace.Span, result: object) -> None:
     if isinstance(result, Delivery | AsyncDelivery):
-        # `add_done_callback` would make a failure count as seen by the program.
         call_at_end(result.batch, functools.partial(_end_send, span, result))
         return
     if isinstance(result, RecordMetadata):
@@ -273,6 +272,7 @@ def _end_when_stored(span: trace.Span, result: object) -> None:
 
 
 def _end_send(span: trace.Span, delivery: Delivery | AsyncDelivery) -> None:
+    # `exception` would make a failure count as seen by the program.
     if (error := failure(delivery.batch, delivery.index)) is None:
         stored = outcome(delivery.batch, delivery.index)
         if not stored.topic.endswith(SUFFIX):  # a scheduled record has no position yet

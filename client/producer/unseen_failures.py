@@ -1,14 +1,14 @@
 """The failed deliveries that the program has not looked at. Each raises exactly once.
 
-A failure is *seen* once its slot is in `Batch.seen`: the program has waited for it or added a
-callback, or `run` has failed the record whose handler sent it.
+A failure is *seen* once the program has been handed its error, or `run` has failed the record whose
+handler sent it. Its slot is then in `Batch.seen` or `Batch.seen_in_callbacks`.
 
 `flush` and `close` raise for every unseen failure. `send` raises only for the *abandoned* ones of
 its topic, of which the program has dropped every delivery, so that it can no longer look. A
 delivery keeps its batch alive, so a weak reference to the batch tells that.
 
-A call of a handler keeps its deliveries until they are seen. So abandoned failures are *stray*: no
-record fails for them. Their error ends `run`, which would otherwise swallow it.
+A call of a handler keeps its deliveries until they are seen. So abandoned failures are *stray*:
+their record may be acked already. Their error ends `run`, which would otherwise swallow it.
 
 The I/O thread adds failures, any thread takes them, and the garbage collector may report a batch
 at any point. So there is no lock: whoever removes an entry from its dict owns it.
@@ -25,17 +25,19 @@ from ringlog.client.producer.batching.batch import Batch
 class _Failure:
     """Records that have failed with one error."""
 
-    __slots__ = ("error", "seen", "slots", "topic")
+    __slots__ = ("error", "seen", "seen_in_callbacks", "slots", "topic")
 
     def __init__(self, batch: Batch, slots: Sequence[int], error: RinglogError) -> None:
         self.topic = batch.topic
         self.slots = slots
         self.seen = batch.seen
+        self.seen_in_callbacks = batch.seen_in_callbacks
         self.error = error
 
     def count_unseen(self) -> int:
         """Return the number of records whose failure has not been seen."""
-        return sum(slot not in self.seen for slot in self.slots) if self.seen else len(self.slots)
+        seen = self.seen | self.seen_in_callbacks
+        return sum(slot not in seen for slot in self.slots) if seen else len(self.slots)
 
 
 class UnseenFailures:
@@ -73,16 +75,21 @@ class UnseenFailures:
     def raise_strays(self) -> None:
         """Raise DeliveryFailed for the unseen failures that no call of a handler answers for."""
         for failure, reference in self._held.copy().items():
-            if (batch := reference()) is None or batch in self.strays:
+            if (batch := reference()) is None or (batch.callbacks_done and batch in self.strays):
                 self._abandon(failure)
         if self._abandoned and (error := self._take_abandoned()):
             raise _as_stray(error)
 
-    def take(self) -> DeliveryFailed | None:
-        """Return the error for all unseen failures, which then count as seen."""
-        for failure in list(self._held):
-            self._abandon(failure)
+    def take(self, *, spares_running: bool = False) -> DeliveryFailed | None:
+        """Return the error for all unseen failures, which then count as seen.
+
+        `spares_running` leaves out the batches whose callbacks may yet ask for the error. After a
+        flush, those are the ones that another thread has sent in the meantime.
+        """
         self._dropped.clear()
+        for failure, reference in self._held.copy().items():
+            if not spares_running or (batch := reference()) is None or batch.callbacks_done:
+                self._abandon(failure)
         return self._take_abandoned()
 
     def _take_abandoned(self) -> DeliveryFailed | None:
@@ -94,9 +101,14 @@ class UnseenFailures:
                 last = found[1]
         return None if last is None else delivery_failed(total, last)
 
-    def raise_all(self) -> None:
+    @property
+    def is_empty(self) -> bool:
+        """Whether there is certainly nothing to raise."""
+        return not (self._held or self._abandoned)
+
+    def raise_all(self, *, spares_running: bool = False) -> None:
         """Raise DeliveryFailed for all unseen failures."""
-        if (self._held or self._abandoned) and (error := self.take()):
+        if not self.is_empty and (error := self.take(spares_running=spares_running)):
             raise error
 
     def _abandon(self, failure: _Failure) -> None:

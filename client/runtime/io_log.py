@@ -92,6 +92,11 @@ def enter_io_thread() -> None:
     _is_io_thread.set(True)
 
 
+def is_io_thread() -> bool:
+    """Return True if the caller runs on the I/O thread of any client."""
+    return _is_io_thread.get()
+
+
 def flush(timeout: float = EXIT_S) -> None:
     """Wait up to `timeout` seconds for the queued log records to be written."""
     _writer.wait(timeout)

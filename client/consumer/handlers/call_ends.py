@@ -7,7 +7,7 @@ from ringlog.client.decisions import RejectRecord, decision_in
 from ringlog.client.group.acks.held_acks import MAX_HELD, Acknowledger
 from ringlog.client.network.operations import StateCondition
 from ringlog.client.record import Record
-from ringlog.client.runtime import handler_sends
+from ringlog.client.runtime import handler_sends, stray_sends
 from ringlog.client.runtime.handler_sends import Sent
 
 
@@ -25,7 +25,10 @@ class CallEnds:
         self._held = turn.core.held_acks
         self._holds_none = turn.core.has_batch_handler or turn.core.outputs is not None
         """Whether each call waits for its sends, so that its worker can answer it."""
+        handler_sends.add_worker(self)
         self._call = handler_sends.begin_call()
+        self.strays_before = [self._call.strays_before]
+        """That of the call, for the worker's loop. It is `COUNT` until there is a stray send."""
         self._failures = self._held.failures
         """The count of `HeldAcks` when the job was taken, or its last call ended."""
         assert self._call.sent is not None
@@ -40,6 +43,10 @@ class CallEnds:
         Hold the consumer's lock, so that no failure comes between taking the job and this call.
         """
         self._failures = self._held.failures
+        self._forget_strays()
+
+    def _forget_strays(self) -> None:
+        self.strays_before[0] = self._call.strays_before = stray_sends.COUNT[0]
 
     def wait(self, record: Record, done: object) -> object:
         """Wait for what must end before the record is answered. Return the handler's result."""
@@ -79,10 +86,11 @@ class CallEnds:
     def ack(self, record: Record) -> bool:
         """Ack a successful call's record once its sends are stored. False means too late."""
         failures = self._failures
+        strays = stray_sends.since(self._call.strays_before)
         sent = self._end_call()
         core = self._core
         has_new_failure = failures != self._failures
-        if self._holds_none or not (sent or self._held.calls or has_new_failure):
+        if self._holds_none or not (sent or strays or self._held.calls or has_new_failure):
             return self.consumer.ack(record)
         for one in sent:
             if one.batch.seen:
@@ -92,8 +100,14 @@ class CallEnds:
         # must raise in the producer.
         is_open = core.in_flight.is_still_open(record)
         if is_open:
-            self._held.hold(self, record, sent, failures)
+            self._held.hold(self, record, sent, strays, failures)
         return is_open
+
+    def is_in_order(self, record: Record) -> bool:
+        """Return True if later records must follow this record's retry."""
+        order = self._core.member.group_settings.retry_order
+        is_ordered = order == "block" or (order == "key" and record.key is not None)
+        return is_ordered and not self._core.is_shared
 
     def take_back_if_overtaking(self, record: Record) -> bool:
         """Take a record back if it must follow the retry of an older one, and say so."""
@@ -112,11 +126,13 @@ class CallEnds:
     def _end_call(self) -> list[Sent]:
         self._failures = self._held.failures
         if not self.first_sends:
+            self._forget_strays()
             return []
         call = self._call
         sent = call.sent or []
         call.sent = None
         self._call = handler_sends.begin_call()
+        self._forget_strays()
         if sent is self.first_sends:
             sent = sent.copy()
             self.first_sends[:] = [None]  # type: ignore[list-item]  # it must keep no delivery

@@ -5,7 +5,8 @@ calls at the head of the queue when it completes: an ack, or a nack if a deliver
 
 While any call is held, every later call queues behind it, even one that has sent nothing. So if a
 record fails, no later record of its key has been acked. Those are then taken back instead, and the
-group delivers them again after the retry.
+group delivers them again after the retry. If the record's output was refused as bad data, the retry
+would very likely fail too. So it is dead-lettered at once, and those calls are not repeated.
 """
 
 import threading
@@ -13,11 +14,14 @@ from collections import deque
 from functools import partial
 from typing import Protocol
 
-from ringlog.client.errors import own_copy
+from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.group.failure_reasons import Reason
+from ringlog.client.group.failures.causes import Cause, cause_of
 from ringlog.client.health import Health
 from ringlog.client.record import Record
-from ringlog.client.runtime.handler_sends import Batch, Sent, errors_of, mark_seen
+from ringlog.client.runtime import stray_sends
+from ringlog.client.runtime.handler_sends import Batch, Sent, errors_of, mark_seen, pending
+from ringlog.client.runtime.stray_sends import Strays
 
 MAX_HELD = 10_000
 """With so many held calls, the workers wait. That bounds the calls that a crash repeats."""
@@ -47,6 +51,9 @@ class Owner(Protocol):
 
     consumer: Acknowledger
 
+    def is_in_order(self, record: Record, /) -> bool:
+        """Return True if later records must follow this record's retry."""
+
     def take_back_if_overtaking(self, record: Record, /) -> bool:
         """Take a record back if it must follow the retry of an older one, and say so."""
 
@@ -58,7 +65,7 @@ class HeldAcks:
     """
 
     def __init__(self) -> None:
-        self.calls: deque[tuple[Record, list[Sent], int]] = deque()
+        self.calls: deque[tuple[Record, list[Sent], list[Strays], int]] = deque()
         """Each with the value of `failures` from before the call."""
         self.failures = 0
         """The number of calls that have failed while they were held."""
@@ -70,14 +77,18 @@ class HeldAcks:
         """The batches that will call `_release`."""
         self._releasing = threading.RLock()
 
-    def hold(self, owner: Owner, record: Record, sent: list[Sent], failures: int) -> None:
+    def hold(
+        self, owner: Owner, record: Record, sent: list[Sent], strays: list[Strays], failures: int
+    ) -> None:
         """Answer a record once its deliveries, and the calls before it, have ended."""
         if not self.is_used:
             self.is_used.append(True)
-        self.calls.append((record, sent, failures))
+        self.calls.append((record, sent, strays, failures))
         is_pending = False
-        for one in sent:
-            batch = one.batch
+        batches = [one.batch for one in sent]
+        if strays:
+            batches += stray_sends.pending(strays)
+        for batch in batches:
             if batch not in self._watched:
                 self._watched.add(batch)
                 batch.add_callback(partial(self._release, owner, batch))
@@ -93,7 +104,7 @@ class HeldAcks:
         ack = owner.consumer.ack
         with self._releasing:
             while calls:
-                record, sent, failures = calls[0]
+                record, sent, strays, failures = calls[0]
                 may_have_failed = False
                 for one in sent:
                     batch = one.batch
@@ -101,12 +112,16 @@ class HeldAcks:
                         return
                     if batch.error is not None or batch.parts:
                         may_have_failed = True
+                if strays and stray_sends.pending(strays):
+                    return
                 try:
                     if may_have_failed and (errors := errors_of(sent)):
                         mark_seen(sent)
-                        self.failing = record
-                        owner.consumer.nack(record, reason=own_copy(errors[0]))
-                        self.failures += 1  # only now is no later record of its key started
+                        bad = [one for one in errors if cause_of(one, ()) is Cause.BAD_DATA]
+                        is_final = bool(bad) and owner.is_in_order(record)
+                        self._fail(owner, record, (bad or errors)[0], is_final=is_final)
+                    elif strays and (error := stray_sends.first_error(strays)):
+                        self._fail(owner, record, error, is_final=False)  # it may be another's
                     elif failures == self.failures or not owner.take_back_if_overtaking(record):
                         ack(record)
                 finally:
@@ -114,13 +129,21 @@ class HeldAcks:
                     # Only now, because a worker that finds the queue empty acks at once.
                     calls.popleft()
 
+    def _fail(self, owner: Owner, record: Record, error: RinglogError, *, is_final: bool) -> None:
+        self.failing = record
+        if is_final:
+            owner.consumer.reject(record, own_copy(error))
+        else:
+            owner.consumer.nack(record, reason=own_copy(error))
+            self.failures += 1  # only now is no later record of its key started
+
     def oldest_pending(self) -> Batch | None:
         """Return the batch that the oldest call waits for."""
         try:
-            _, sent, _ = self.calls[0]
+            _, sent, strays, _ = self.calls[0]
         except IndexError:
             return None
-        return next((one.batch for one in sent if not one.batch.done), None)
+        return next(iter(pending(sent, strays)), None)
 
     def health(self, now_ms: int) -> Health | None:
         """Report a wait that has lasted for `SLOW_MS`, with its monotonic start."""

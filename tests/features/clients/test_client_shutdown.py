@@ -143,8 +143,8 @@ def test_producer_with_unresponsive_broker_leaves_others_time_to_flush(
     with ScriptedBroker({"t": 1}) as away:
         away.script = lambda request, _: "drop" if request.api_key == ApiKey.PRODUCE else None
         command = [sys.executable, "-c", ONE_BROKER_UNRESPONSIVE, away.address, broker.address]
-        output = subprocess.check_output(command, text=True, timeout=20)
-    assert output.count("stored at offset 1") == 2
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
+    assert (ended.returncode, ended.stdout.count("stored at offset 1")) == (120, 2), ended.stderr
 
 
 def test_client_left_in_a_closed_loop_does_not_block_garbage_collection(

@@ -142,6 +142,21 @@ def test_a_failure_that_the_handler_has_seen_is_its_own_decision(broker, admin, 
     assert admin.count_dead_letters("in", "g") == 0
 
 
+@pytest.mark.parametrize("is_added_late", [False, True])
+def test_a_callback_that_has_seen_a_failure_releases_no_ack(broker, admin, producer, is_added_late):
+    def forward(record):
+        delivery = producer.send("out", output_of(record))
+        if is_added_late:
+            until(delivery.done)
+        errors = []
+        delivery.add_done_callback(lambda _: errors.append(delivery.exception()))
+        until(lambda: errors)
+
+    with Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(forward, until_end=True)
+    assert_outcome(broker, admin)
+
+
 def test_after_the_handlers_own_ack_a_failed_send_raises_in_the_producer(broker, producer):
     def forward(record):
         if record.offset == 19:
@@ -234,8 +249,21 @@ def test_the_worker_goes_on_and_close_waits(broker, admin, producer, frozen, mon
     assert admin.describe_group("g").lag == 0
 
 
-@pytest.mark.parametrize(("order", "again"), [("key", [3, 5, 7]), ("block", [3, 4, 5, 6, 7])])
-def test_records_that_ran_ahead_of_a_failed_send_follow_its_retry(broker, frozen, order, again):
+@pytest.mark.parametrize(
+    ("order", "is_bad_data", "again"),
+    [
+        ("key", False, [3, 5, 7]),
+        ("block", False, [3, 4, 5, 6, 7]),
+        ("key", True, []),
+        ("block", True, []),
+        ("continue", True, [3]),
+    ],
+)
+def test_records_that_ran_ahead_of_a_failed_send_follow_its_retry_unless_it_is_bad_data(
+    broker, admin, frozen, monkeypatch, order, is_bad_data, again
+):
+    if not is_bad_data:
+        monkeypatch.setattr(causes, "_DATA_ERRORS", ())
     slow, thaw = frozen
     make_topic(broker.address, "in")
     with BatchProducer(broker.address) as producer:
@@ -252,6 +280,67 @@ def test_records_that_ran_ahead_of_a_failed_send_follow_its_retry(broker, frozen
     with Consumer("in", **settings_of(broker, retry_order=order)) as consumer:
         consumer.run(forward, until_end=True)
     assert calls[8:] == again
+    assert admin.count_dead_letters("in", "g") == (0 if again else 1)
+
+
+@pytest.mark.parametrize("form", ["run", "batches", "asyncio", "idempotent"])
+def test_an_ack_waits_for_the_sends_of_other_threads(broker, admin, producer, frozen, form):
+    slow, thaw = frozen
+    calls = []
+
+    def forward(record):
+        calls.append(record.offset)
+        if calls.count(5) == 1 and record.offset == 5:
+            kept.append(pool.submit(slow.send, "out", "5", timestamp_ms=YEAR_2200_MS).result())
+            threading.Timer(0.2, thaw).start()
+
+    async def main():
+        async def call(record):
+            forward(record)
+
+        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
+            await consumer.run(call, until_end=True)
+
+    kept = []
+    with ThreadPoolExecutor() as pool:
+        if form == "asyncio":
+            asyncio.run(main())
+        else:
+            with Consumer("in", **settings_of(broker)) as consumer:
+                if form == "batches":
+                    consumer.run_batches(lambda batch: list(map(forward, batch)), until_end=True)
+                elif form == "idempotent":
+                    consumer.run(idempotent(MemoryStore(), name="f")(forward), until_end=True)
+                else:
+                    consumer.run(forward, until_end=True)
+    assert calls.count(5) == 2
+    assert admin.count_dead_letters("in", "g") == 0
+    with pytest.raises(DeliveryFailed, match="1 record"):  # it may have been anyone's send
+        slow.flush()
+
+
+@pytest.mark.parametrize("form", ["send", "send_many"])
+def test_a_call_answers_for_a_failure_of_another_thread_unless_it_was_seen(broker, producer, form):
+    calls, kept = [], []
+
+    def send(is_seen):
+        if form == "send":
+            kept.append(producer.send("out", TOO_LARGE))
+            until(kept[-1].exception if is_seen else kept[-1].done)
+        else:
+            kept.append(producer.send_many("out", [b"0", TOO_LARGE]))
+            until(kept[-1].failures if is_seen else kept[-1].done)
+
+    def forward(record):
+        calls.append(record.offset)
+        if record.offset in (5, 9) and record.attempt == 1:
+            pool.submit(send, is_seen=record.offset == 9).result()
+
+    with ThreadPoolExecutor() as pool, Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(forward, until_end=True)
+    assert sorted(calls) == sorted([*range(20), 5])
+    with pytest.raises(DeliveryFailed, match="1 record"):
+        producer.flush()
 
 
 def test_the_worker_waits_when_too_many_acks_are_held(broker, producer, frozen, monkeypatch):
@@ -316,7 +405,10 @@ def test_commit_during_an_exception_acks_nothing(broker, admin, producer):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_refusals_outages_and_stops_lose_no_output_and_keep_each_keys_order(tmp_path, broker, seed):
+def test_refusals_outages_and_stops_lose_no_output_and_keep_each_keys_order(
+    tmp_path, broker, monkeypatch, seed
+):
+    monkeypatch.setattr(causes, "_DATA_ERRORS", ())  # so that the refused records are retried
     rng = random.Random(seed)
     count, keys = 600, 7
     refused = set(rng.sample(range(count), 8))

@@ -1,11 +1,16 @@
-"""The tasks of a `multiprocessing.Pool` lose no sends when the pool ends."""
+"""The tasks of a pool lose no sends when the pool ends, or else the pool's process fails."""
+
+import os
+import subprocess
+import sys
 
 import pytest
 
 from ringlog import speedups
-from ringlog.client import Consumer
+from ringlog.client import Admin, Consumer
 from tests.fixtures.clients import make_topic
 from tests.fixtures.processes import run_program
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 BEGIN = """
 import multiprocessing, sys
@@ -46,3 +51,75 @@ def test_the_last_records_of_each_worker_are_stored(broker):
 def test_a_child_that_hangs_in_c_code_is_still_terminated(broker):
     make_topic(broker.address, "t")
     assert run_program(BEGIN + HUNG, broker.address).returncode == 0
+
+
+LOADER = """
+import multiprocessing, os, sys
+from ringlog.client import BatchProducer
+producer = BatchProducer(sys.argv[1])
+
+def load(size):
+    for _ in range(2000):
+        producer.send("t", b"")
+    producer.send("t", bytes(size))
+
+def executor(method):
+    from concurrent.futures import ProcessPoolExecutor
+    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
+        pool.submit(load, size).result()
+
+def pool(method):
+    with multiprocessing.get_context(method).Pool(1) as pool:
+        pool.apply(load, [size])
+
+def pool_left_open(method):
+    global kept
+    kept = multiprocessing.get_context(method).Pool(1)
+    kept.apply(load, [size])
+
+def fork(_):
+    if not os.fork():
+        load(size)
+        os._exit(0)
+    os.wait()
+
+if __name__ == "__main__":
+    size = int(sys.argv[2])
+    globals()[sys.argv[3]](sys.argv[4])
+"""
+
+
+@pytest.mark.parametrize(
+    ("kind", "method", "is_refused"),
+    [
+        ("fork", "", False),
+        ("fork", "", True),
+        ("executor", "fork", True),
+        ("executor", "spawn", False),
+        ("executor", "spawn", True),
+        ("executor", "forkserver", True),
+        ("pool", "fork", True),
+        ("pool", "spawn", True),
+        ("pool_left_open", "fork", True),
+    ],
+)
+def test_the_parent_fails_if_a_child_has_lost_records(broker, tmp_path, kind, method, is_refused):
+    with Admin(broker.address) as admin:
+        admin.create_topic("t", config={"max.message.bytes": 100_000})
+    # With this import first, the exit hook of `multiprocessing` runs after ringlog's.
+    first = "import multiprocessing.util" if kind == "pool_left_open" else ""
+    (script := tmp_path / "load.py").write_text(first + LOADER)
+    size = "200000" if is_refused else "0"
+    ended = subprocess.run(
+        [sys.executable, script, broker.address, size, kind, method],
+        env=os.environ | {"TMPDIR": str(tmp_path)} if method != "forkserver" else None,
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
+    )
+    assert ended.returncode == (120 if is_refused else 0), ended.stderr
+    assert ("lost: in a child process, failed to deliver 1 record" in ended.stderr) == is_refused
+    assert not list(tmp_path.glob("ringlog-lost-*"))
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        assert len(list(consumer.replay("t"))) == 2001 - is_refused

@@ -3,11 +3,11 @@
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 
-from ringlog.client import BatchProducer, Delivery
+from ringlog.client import BatchProducer, Delivery, DeliveryFailed
 from ringlog.client.errors import DeadlineExceeded, InvalidArgument, RinglogError
 from ringlog.client.producer import callback_watch
 from ringlog.client.runtime import io_log
@@ -161,7 +161,8 @@ def test_waiting_during_close_callbacks_does_not_report_a_false_failure(
         second = producer.send("t", b"y")
         with pytest.raises(DeadlineExceeded, match="aborted"):
             producer.close(0)
-    producer.close()
+    with suppress(DeliveryFailed):  # for what has failed since the first call
+        producer.close()
     assert [type(error) for error in raised] == [DeadlineExceeded]
 
 
