@@ -22,6 +22,7 @@ from ringlog.client.values.mapped_objects import without_relationships
 from ringlog.client.values.models import attributes_in_model, converter, spells_nan
 from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
 from ringlog.client.values.typed_values import own_decoder, to_builtins
+from ringlog.client.values.unions import has_similar_classes
 from ringlog.client.values.value_comparison import MAX_CLASSES, ReadBack, field_names, fields_of
 from ringlog.client.values.value_types import is_pydantic
 
@@ -123,16 +124,18 @@ class JsonWriter:
         return plain
 
     def _check(self, value: object, plain: object) -> None:
-        """Read an object back if its class, or one inside it, is new."""
+        """Read an object back if its class, or one inside it, is new or has an ambiguous union."""
+        classes = set(_classes_in(value))
+        has_union = any(map(has_similar_classes, classes))
         if not self._read_back.every_value:
-            new = {cls for cls in _classes_in(value) if cls not in self._attributes}
-            if not new:
+            new = {cls for cls in classes if cls not in self._attributes}
+            if not new and not has_union:
                 return
             for cls in new:
                 self._remember(cls)
         kind: object = getattr(value, "__orig_class__", type(value))  # with its type arguments
         if decode := own_decoder(kind):
-            self._read_back.check(value, lambda: decode(encode_plain(plain)))
+            self._read_back.check(value, lambda: decode(encode_plain(plain)), has_union=has_union)
 
     def _remember(self, cls: Any) -> None:
         """Let later instances of an enum or a class with fields go straight to their library."""
@@ -141,7 +144,8 @@ class JsonWriter:
             self._attributes.clear()
             self._attributes.update(dict.fromkeys(_SCALARS, ()))
         if is_pydantic(cls):
-            self._models[cls] = converter(cls).plain_to_json
+            if not has_similar_classes(cls):  # or else each value is read back
+                self._models[cls] = converter(cls).plain_to_json
             self._attributes[cls] = None  # msgspec would ignore the aliases of a pydantic dataclass
         elif issubclass(cls, Enum):
             self._attributes[cls] = ("_value_",)

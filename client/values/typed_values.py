@@ -20,6 +20,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.values.invalid_fields import raise_if_several
 from ringlog.client.values.models import converter
 from ringlog.client.values.numpy_values import is_numpy_or_pandas, to_standard
+from ringlog.client.values.unions import TAG_HINT, LookAlike, class_union
 from ringlog.client.values.value_types import is_pydantic, names_pydantic, parts
 
 Decode = Callable[[bytes | None], object]
@@ -83,6 +84,9 @@ def json_decoder(kind: object) -> Callable[[bytes], object]:
     """Return a function that parses JSON as `kind`, and raises ValueError if it is invalid."""
     if names_pydantic(kind):
         return converter(kind).from_json
+    if (union := class_union(kind)) is not None:
+        decoders = {cls: json_decoder(cls) for cls in union.classes}
+        return lambda data: union.decode(msgspec.json.decode(data), lambda cls: decoders[cls](data))
     return msgspec.json.Decoder(kind, dec_hook=load_model).decode
 
 
@@ -90,6 +94,8 @@ def convert(value: object, kind: object) -> object:
     """Convert an already parsed value to `kind`. Raises ValueError if it is invalid."""
     if names_pydantic(kind):
         return converter(kind).from_python(value)
+    if (union := class_union(kind)) is not None:
+        return union.decode(value, partial(convert, value))
     return msgspec.convert(value, kind, dec_hook=load_model)
 
 
@@ -97,6 +103,8 @@ def from_builtins(value: object, kind: object) -> Any:  # noqa: ANN401 a value o
     """The reverse of `to_builtins`. Raises ValueError, which names every invalid field."""
     if names_pydantic(kind):
         return converter(kind).from_json(json.dumps(value))
+    if (union := class_union(kind)) is not None:
+        return union.decode(value, partial(from_builtins, value))
     try:
         return msgspec.convert(value, kind, str_keys=True, dec_hook=load_model)
     except msgspec.ValidationError:
@@ -113,7 +121,7 @@ def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decod
     try:
         if callable(deserializer):
             if not names_pydantic(kind):
-                msgspec.inspect.type_info(kind)
+                _described(kind)
             return partial(_convert_result, deserializer, kind)
         if deserializer is None and kind in (bytes, bytes | None):
             return partial(_decode, bytes, kind)
@@ -125,18 +133,27 @@ def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decod
         decode = partial(_decode, parse, kind)
         return decode if _runs_application_code(kind) else PureDeserializer(decode, parse)
     except (TypeError, NameError) as error:
-        raise InvalidArgument(
-            f"unsupported value_type {kind!r}: {error}",
-            hint="use a dataclass, a msgspec struct, a pydantic 2 model or a type such as "
-            "list[int], or set value_deserializer to a function",
-        ) from error
+        hint = (
+            "use a dataclass, a msgspec struct, a pydantic 2 model or a type such as list[int], or "
+            "set value_deserializer to a function"
+        )
+        if isinstance(error, LookAlike):
+            hint = TAG_HINT
+        elif "union" in str(error):
+            hint = "a union inside another type needs tagged msgspec structs, or pydantic models"
+        raise InvalidArgument(f"unsupported value_type {kind!r}: {error}", hint=hint) from error
+
+
+def _described(kind: object) -> tuple[msgspec.inspect.Type, ...]:
+    union = class_union(kind)
+    return msgspec.inspect.multi_type_info([kind] if union is None else union.classes)
 
 
 def _runs_application_code(kind: object) -> bool:
     """Return whether decoding a type can call a validator, a hook or a default factory."""
     if names_pydantic(kind):
         return True
-    for part in parts(msgspec.inspect.type_info(kind), set()):
+    for part in parts(_described(kind), set()):
         cls: Any = getattr(part, "cls", None)
         if isinstance(part, msgspec.inspect.Field):
             if part.default_factory not in (msgspec.NODEFAULT, list, dict, set):
@@ -193,6 +210,6 @@ def load_model(kind: type, value: object) -> object:
 def _unknown_classes(kind: object) -> Iterator[object]:
     """Yield the classes in a type that neither library can decode."""
     if not names_pydantic(kind):
-        found = parts(msgspec.inspect.type_info(kind), set())
+        found = parts(_described(kind), set())
         classes = (one.cls for one in found if isinstance(one, msgspec.inspect.CustomType))
         yield from (one for one in classes if one is not object and not is_pydantic(one))

@@ -16,6 +16,7 @@ import msgspec
 
 from ringlog.client.values import value_types as vt
 from ringlog.client.values.numpy_values import is_numpy_or_pandas, to_standard
+from ringlog.client.values.unions import TAG_HINT, has_similar_classes
 
 MAX_CLASSES = 4096
 """How many classes are remembered. Some programs create a class for each value."""
@@ -52,6 +53,10 @@ class Changed(ValueError):
     """A value would not arrive equal. The message names the field, and quotes no value."""
 
 
+class ChangedClass(Changed):
+    """An object would arrive as one of an unrelated class, as in a union of similar classes."""
+
+
 class ReadBack:
     """Checks sent values. It warns once for each class, or with `every_value` refuses the value."""
 
@@ -62,10 +67,13 @@ class ReadBack:
         self._warned: set[str] = set()
 
     def is_due(self, value: object) -> bool:
-        """Return whether a value is the first of its class, or all are checked."""
-        return self.every_value or type(value) not in self._checked
+        """Return whether a value is the first of its class, or all of them are checked."""
+        cls: type = type(value)
+        return self.every_value or cls not in self._checked or has_similar_classes(cls)
 
-    def check(self, sent: object, read: Callable[[], object], **options: Any) -> None:
+    def check(
+        self, sent: object, read: Callable[[], object], *, has_union: bool = False, **options: Any
+    ) -> None:
         """Compare a value with the result of `read`. `options` are those of `check_equal`."""
         if len(self._checked) >= MAX_CLASSES:
             self._checked.clear()
@@ -75,6 +83,9 @@ class ReadBack:
         try:
             check_equal(sent, read(), **options)
         except Changed as error:
+            cls: type = type(sent)
+            if isinstance(error, ChangedClass) and (has_union or has_similar_classes(cls)):
+                raise ValueError(f"in a {type(sent).__name__}, {error}; {TAG_HINT}") from error
             if self.every_value:
                 raise ValueError(
                     f"{type(sent).__name__} does not read back equal: {error}; correct the value "
@@ -148,7 +159,9 @@ def check_equal(
             return
         # The values are left out, because they may be secret.
         how = "changed" if type(sent) is type(received) else f"as {type(received).__name__}"
-        raise Changed(f"the {type(sent).__name__} would arrive {how} - at `{path}`")
+        is_other = fields_of(sent) and fields_of(received) and not isinstance(sent, type(received))
+        kind = ChangedClass if is_other else Changed
+        raise kind(f"the {type(sent).__name__} would arrive {how} - at `{path}`")
     for key, one, other in pairs:
         if type(one) not in _SCALARS or one != other:
             check_equal(

@@ -208,7 +208,7 @@ def test_type_combines_with_the_deserializer(kind, deserializer, data, value):
     assert typed_deserializer(kind, deserializer)(data) == value
 
 
-@pytest.mark.parametrize("kind", [Plain, HoldsPlain, "Order", 5, Order | Struct])
+@pytest.mark.parametrize("kind", [Plain, HoldsPlain, "Order", 5, list[Order | Struct]])
 def test_type_that_no_record_could_have_is_refused_at_once(kind):
     with pytest.raises(InvalidArgument, match="unsupported value_type"):
         Consumer(bootstrap_servers="127.0.0.1:1", value_type=kind)

@@ -1,0 +1,103 @@
+"""Decodes a union of dataclasses or of structs without tags, which msgspec refuses.
+
+The keys of a value choose its class before it is validated. Otherwise an invalid value of one class
+could pass as another class that has fewer fields.
+"""
+
+from collections.abc import Callable
+from functools import lru_cache
+from itertools import combinations
+from types import NoneType, UnionType
+from typing import Any, Union, get_args, get_origin
+
+from msgspec import inspect
+
+from ringlog.client.values import value_types as vt
+
+TAG_HINT = 'give each class a field such as kind: Literal["deposit"]'
+
+
+class LookAlike(TypeError):
+    """No value could tell two classes of a union apart."""
+
+
+class ClassUnion:
+    """The classes of a union, and whether it also allows None."""
+
+    def __init__(self, records: dict[Any, vt.RecordType], *, allows_none: bool) -> None:
+        """Raises LookAlike."""
+        self.classes = list(records)
+        self._allows_none = allows_none
+        self._shapes = {
+            cls: (vt.tags_of(one), {field.encode_name: field.type for field in one.fields})
+            for cls, one in records.items()
+        }
+        for one, other in combinations(self.classes, 2):
+            if self._shapes[one] == self._shapes[other]:
+                raise LookAlike(f"{_names([one, other])} have the same fields")
+
+    def decode(self, value: object, decode_as: Callable[[Any], object]) -> object:
+        """Return `decode_as` of the class that has written a parsed value. Raises ValueError."""
+        if (value is None and self._allows_none) or type(value) in self.classes:
+            return value
+        if not isinstance(value, dict):
+            return decode_as(self.classes[0])  # it raises the usual error
+        distances = {cls: self._distance(cls, value) for cls in self.classes}
+        nearest = min(distances.values())
+        results = {}
+        errors = []
+        for cls in (cls for cls in self.classes if distances[cls] == nearest):
+            try:
+                results[cls] = decode_as(cls)
+            except ValueError as error:
+                errors.append(error)
+        if not results:
+            raise errors[0]
+        if len(results) > 1:
+            raise ValueError(f"the value fits {_names(list(results))} equally well; {TAG_HINT}")
+        return results.popitem()[1]
+
+    def _distance(self, cls: object, value: dict[str, object]) -> tuple[bool, int, int]:
+        tags, fields = self._shapes[cls]
+        is_other = any(value.get(key, tag) != tag for key, tag in tags.items())
+        keys = fields.keys() | tags.keys()
+        return is_other, len(value.keys() - keys), len(keys - value.keys())
+
+
+def class_union(kind: object) -> ClassUnion | None:
+    """Return None unless `kind` is such a union. Raises TypeError."""
+    return _class_union(kind) if get_origin(kind) in {Union, UnionType} else None
+
+
+@lru_cache(maxsize=256)
+def _class_union(kind: object) -> ClassUnion | None:
+    classes = [one for one in get_args(kind) if one is not NoneType]
+    if len(classes) < 2 or vt.names_pydantic(kind):
+        return None
+    records = vt.records_in(list(map(inspect.type_info, classes)))
+    if len(records) < len(classes) or all(getattr(one, "tag_field", None) for one in records):
+        return None
+    return ClassUnion(
+        dict(zip(classes, records, strict=True)), allows_none=NoneType in get_args(kind)
+    )
+
+
+@lru_cache(maxsize=256)
+def has_similar_classes(cls: type) -> bool:
+    """Return True if a pydantic class holds a union of classes that no tag tells apart."""
+    if not vt.is_pydantic(cls):
+        return False  # msgspec allows only unions with tags
+    for part in vt.parts(vt.describe(cls), set()):
+        if isinstance(part, inspect.UnionType):
+            tags = list(map(vt.tags_of, vt.records_in(vt.options(part))))
+            if not all(_differ(one, other) for one, other in combinations(tags, 2)):
+                return True
+    return False
+
+
+def _differ(tags: dict[str, object], others: dict[str, object]) -> bool:
+    return any(others.get(key, tag) != tag for key, tag in tags.items())
+
+
+def _names(classes: list[Any]) -> str:
+    return " and ".join(one.__name__ for one in classes)
