@@ -2,15 +2,16 @@
 
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from django.db import Error, connections, transaction
 
 from ringlog._outbox.database import Result
 from ringlog._outbox.logs import log
-from ringlog._outbox.processed_ids import DatabaseStore, no_wait
+from ringlog._outbox.processed_ids import Claims, DatabaseStore, Execute, no_wait
 from ringlog._outbox.sql import is_write
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.frameworks.django import _on_connect, commit_after_call
@@ -20,6 +21,7 @@ from ringlog.idempotency import DEFAULT_TTL_MS
 
 _is_kept: ContextVar[bool] = ContextVar("is_kept")
 """Whether the innermost running call is to be committed."""
+_claims: ContextVar[Claims] = ContextVar("claims")
 
 
 class DjangoStore(DatabaseStore):
@@ -51,12 +53,19 @@ class DjangoStore(DatabaseStore):
             )
 
     @contextmanager
-    def turn(self, message_ids: Sequence[str]) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks them
+    def turn(self, message_ids: Sequence[str]) -> Iterator[Future[None]]:
         """Run the call in a transaction."""
         connection = connections[self._using]
+        claims = Claims()
         token = _is_kept.set(False)
+        claims_token = _claims.set(claims)
         try:
-            with self._transaction(connection), self._watching_other_databases():
+            self._read_generation(message_ids[0])
+            with (
+                self._transaction(connection),
+                self._watching_other_databases(),
+                _wrapped(connection, partial(self._watch, claims)),
+            ):
                 try:
                     yield no_wait()
                 except Error as error:
@@ -71,6 +80,23 @@ class DjangoStore(DatabaseStore):
                     transaction.set_rollback(rollback=True, using=connection.alias)
         finally:
             _is_kept.reset(token)
+            _claims.reset(claims_token)
+        if claims.expire is not None:
+            claims.expire(partial(_apart, connection))
+
+    @property
+    def _claims(self) -> Claims:
+        return _claims.get()
+
+    def _watch(
+        self, claims: Claims, execute: Callable[..., object], statement: object, *others: object
+    ) -> object:
+        token = _claims.set(claims)  # the statement may be that of a nested idempotent handler
+        try:
+            self._before_statement(statement)
+        finally:
+            _claims.reset(token)
+        return execute(statement, *others)
 
     @contextmanager
     def _transaction(self, connection: Any) -> Iterator[None]:  # noqa: ANN401 Django has no types
@@ -124,9 +150,26 @@ class DjangoStore(DatabaseStore):
         return str(connections[self._using].vendor)
 
     def _execute(self, statement: str) -> Result:
-        with connections[self._using].cursor() as cursor:
-            cursor.execute(statement)
-            return Result(cursor.fetchall() if cursor.description else (), cursor.rowcount)
+        return _execute(connections[self._using], statement)
+
+
+def _execute(connection: Any, statement: str) -> Result:  # noqa: ANN401 Django has no types
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return Result(cursor.fetchall() if cursor.description else (), cursor.rowcount)
+
+
+@contextmanager
+def _apart(connection: Any) -> Iterator[Execute]:  # noqa: ANN401 Django has no types
+    """Run a transaction. If the caller's is still open, that takes a second connection."""
+    if connection.get_autocommit():
+        with transaction.atomic(connection.alias):
+            yield partial(_execute, connection)
+        return
+    with closing(connection.copy()) as spare:
+        spare.set_autocommit(False)
+        yield partial(_execute, spare)
+        spare.commit()
 
 
 @contextmanager

@@ -2,16 +2,24 @@
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from concurrent.futures import Future
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from sqlalchemy import Connection, MetaData, event
 from sqlalchemy.orm import Session, SessionTransaction
 
 from ringlog._outbox.database import Result
-from ringlog._outbox.processed_ids import TABLE, DatabaseStore, no_wait, rolled_back_error
+from ringlog._outbox.processed_ids import (
+    TABLE,
+    Claims,
+    DatabaseStore,
+    Execute,
+    no_wait,
+    rolled_back_error,
+)
 from ringlog._outbox.sql import qualified
 from ringlog.client.errors import InvalidArgument, UnusableSetUp
 from ringlog.client.network.engine import wall_ms
@@ -37,9 +45,18 @@ class _Call(Generic[S]):
     """`session` itself, or the one that an async session wraps."""
     transaction: SessionTransaction
     scope: ScopeWatch
+    is_fresh: bool
+    """Whether the session had no transaction before the call."""
+    listeners: ExitStack
+    claims: Claims = field(default_factory=Claims)
     connection: Connection | None = None
     """The connection that has the id's row."""
     may_commit: bool = False
+
+    def listen(self, target: object, name: str, listener: Callable[..., None]) -> None:
+        """Listen to an event until the call ends."""
+        event.listen(target, name, listener)
+        self.listeners.callback(event.remove, target, name, listener)
 
     def refuse_commit(self, session: Session) -> None:
         """Keep the handler from committing a part of its writes, which a retry would repeat."""
@@ -100,16 +117,20 @@ class _SessionStore(DatabaseStore, Generic[S]):
 
     @contextmanager
     def _calling(self, session: S, blocking: Session) -> Iterator[None]:
+        is_fresh = blocking.get_transaction() is None
         transaction = blocking.get_transaction() or blocking.begin()
-        with watching_scope(self._sessions, blocking) as scope:
-            call = _Call(session, blocking, transaction, scope)
+        with watching_scope(self._sessions, blocking) as scope, ExitStack() as listeners:
+            call = _Call(session, blocking, transaction, scope, is_fresh, listeners)
             token = self._calls.set(call)
-            event.listen(blocking, "before_commit", call.refuse_commit)
+            call.listen(blocking, "before_commit", call.refuse_commit)
             try:
                 yield
             finally:
-                event.remove(blocking, "before_commit", call.refuse_commit)
                 self._calls.reset(token)
+
+    @property
+    def _claims(self) -> Claims:
+        return self._call().claims
 
     def _connection(self) -> Connection:
         call = self._call()
@@ -120,8 +141,7 @@ class _SessionStore(DatabaseStore, Generic[S]):
         return call.connection
 
     def _execute(self, statement: str) -> Result:
-        result = self._connection().exec_driver_sql(statement)
-        return Result(result.all(), 0) if result.returns_rows else Result((), result.rowcount)
+        return _execute(self._connection(), statement)
 
     def _dialect(self) -> str:
         name = self._connection().dialect.name
@@ -140,7 +160,30 @@ class _SessionStore(DatabaseStore, Generic[S]):
                 "repeat the writes of a failed call",
                 hint=AUTOCOMMIT_HINT,
             )
-        return super().begin(message_ids)
+        call = self._call()
+        # Closing the session does not roll back a transaction that its caller has begun.
+        is_bound = isinstance(call.blocking.get_bind(clause=self._clause), Connection)
+        call.claims.are_provisional = is_bound
+        self._read_generation(message_ids[0])
+        if call.is_fresh and not is_bound:
+            self._keep()
+            call.may_commit = False
+            call.transaction = call.blocking.begin()
+            call.connection = None
+        known = super().begin(message_ids)
+        self._watch(call, self._connection())
+        return known
+
+    def _watch(self, call: _Call[S], connection: Connection) -> None:
+        def before(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+            token = self._calls.set(call)  # the handler may use the session from another thread
+            try:
+                self._before_statement(statement)
+            finally:
+                self._calls.reset(token)
+
+        call.listen(connection, "before_cursor_execute", before)
+        call.listen(connection, "commit", lambda _: before(connection, None, "COMMIT"))
 
     def _finish_writes(self) -> None:
         call = self._call()
@@ -159,6 +202,18 @@ class _SessionStore(DatabaseStore, Generic[S]):
         call = self._call()
         call.may_commit = True
         call.blocking.commit()
+        if call.claims.expire is not None:
+            call.claims.expire(partial(self._apart, call.blocking))
+
+    @contextmanager
+    def _apart(self, session: Session) -> Iterator[Execute]:
+        bind = session.get_bind(clause=self._clause)
+        if isinstance(bind, Connection) and bind.in_transaction():  # the caller's is still open
+            with bind.engine.begin() as spare:
+                yield partial(_execute, spare)
+        else:
+            with session.begin():
+                yield partial(_execute, session.connection(bind_arguments={"bind": bind}))
 
 
 class SQLAlchemyStore(_SessionStore[Session]):
@@ -197,6 +252,11 @@ class AsyncSQLAlchemyStore(_SessionStore["AsyncSession"]):
     async def call(self, method: Callable[[], T]) -> T:
         """See `Store.call`."""
         return await self.session.run_sync(lambda _: method())
+
+
+def _execute(connection: Connection, statement: str) -> Result:
+    result = connection.exec_driver_sql(statement)
+    return Result(result.all(), 0) if result.returns_rows else Result((), result.rowcount)
 
 
 def _wrong_session(session: object, wanted: str) -> InvalidArgument:

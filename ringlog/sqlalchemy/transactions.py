@@ -17,7 +17,7 @@ from ringlog.client.runtime.db_drivers import has_no_transaction
 
 AUTOCOMMIT_HINT = (
     "use an engine without autocommit, such as "
-    'engine.execution_options(isolation_level="SERIALIZABLE")'
+    'engine.execution_options(isolation_level="READ COMMITTED"), or "SERIALIZABLE" on SQLite'
 )
 
 

@@ -14,6 +14,7 @@ pytestmark = pytest.mark.cluster
 
 TESTS = """
 import io, json, threading
+from contextlib import nullcontext
 from django.contrib.auth.models import Group
 from django.core.management import CommandError, call_command
 from django.db import IntegrityError, close_old_connections, connection, transaction
@@ -23,7 +24,7 @@ from django.test import TestCase, TransactionTestCase
 from django.utils.translation import gettext_lazy
 from ringlog.client import InvalidArgument, Record
 from ringlog.django import DjangoStore, outbox
-from ringlog.django.models import OutboxRow
+from ringlog.django.models import OutboxRow, ProcessedId
 from ringlog.idempotency import idempotent
 from ringlog.testing import LocalBroker
 
@@ -129,6 +130,20 @@ class WithTransactions(TransactionTestCase):
             book([Record(topic="orders", offset=one) for one in offsets])
         self.assertEqual(Group.objects.count(), 3)
 
+    def test_expiry_and_forgetting(self):
+        seen = []
+        old = idempotent(DjangoStore(clock_ms=lambda: 0), name="old")(len)
+        for offset, around in enumerate([nullcontext(), transaction.atomic()]):
+            old([Record(topic="orders", offset=one) for one in range(3)])
+            book = idempotent(DjangoStore(), name="book")(seen.append)
+            with around:
+                book(Record(topic="orders", offset=offset))
+            self.assertEqual(ProcessedId.objects.count(), offset + 1)
+        book.forget()
+        for _ in range(2):
+            book(Record(topic="orders", offset=0))
+        self.assertEqual(len(seen), 3)
+
     def test_async_handler_is_refused(self):
         async def book(record): ...
         self.assertRaises(InvalidArgument, idempotent(DjangoStore(), name="test"), book)
@@ -161,7 +176,7 @@ def manage(database_url, tmp_path):
 def test_project_passes_its_tests(manage):
     with manage("test", "shop_tests") as tests:
         assert tests.exit_code() == 0, tests.log
-    assert "Ran 10 tests" in tests.log
+    assert "Ran 11 tests" in tests.log
 
 
 SET_UPS = """

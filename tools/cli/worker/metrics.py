@@ -10,6 +10,7 @@ from prometheus_client.registry import Collector
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.metrics.listener import MetricsListener, _Page
 from ringlog.client.group.failures.pause import LONG_PAUSE_NOTE
+from ringlog.client.runtime import skip_counts
 from ringlog.tools.cli.worker.running import Worker, log
 
 _PREFIX = "ringlog_worker_"
@@ -41,6 +42,11 @@ class _WorkerCollector(Collector):
         totals, state = consumer.metrics(), consumer.health().state
         for name, meaning in _COUNTERS.items():
             yield CounterMetricFamily(_PREFIX + name, meaning, getattr(totals, name))
+        yield CounterMetricFamily(
+            f"{_PREFIX}records_skipped",
+            "Records that an idempotent function had already processed.",
+            skip_counts.totals.skipped,
+        )
         lag = GaugeMetricFamily(
             f"{_PREFIX}lag",
             "At most this many records are not yet delivered.",

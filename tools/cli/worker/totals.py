@@ -4,6 +4,7 @@ import logging
 from typing import Any
 
 from ringlog.client import Admin, AsyncConsumer, Consumer, RinglogError
+from ringlog.client.runtime import skip_counts
 
 log = logging.getLogger("ringlog.worker")
 
@@ -18,6 +19,13 @@ def log_totals(consumer: Consumer | AsyncConsumer | None, settings: dict[str, An
         f"this process acked {totals.records_acked} records, rejected {totals.records_rejected} "
         f"and had {totals.records_nacked} failed attempts"
     )
+    skips = skip_counts.totals
+    if skips.skipped:
+        text += f"; it skipped {skips.skipped} records as already processed"
+    if skips.skipped > 9 * skips.handled:
+        log.warning(
+            "the idempotent function skipped nearly everything; %s", skip_counts.REBUILD_HINT
+        )
     if consumer.reached_end:
         log.info("reached the end: %s; %s", text, _dead_letters(settings))
     else:
