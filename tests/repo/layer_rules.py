@@ -37,7 +37,7 @@ PACKAGE_ORDER = {
     "registry": ("placement", "zookeeper"),
     "client": (
         *("protocol", "runtime", "frameworks", "values", "tables", "network", "fetch", "group"),
-        *("consumer", "producer", "admin", "jobs", "aio"),
+        *("consumer", "producer", "outputs", "admin", "jobs", "aio"),
     ),
     "broker": (
         *("config", "runtime", "security", "network", "peers", "replicas"),
@@ -59,6 +59,8 @@ PACKAGE_ORDER = {
     "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
 }
 """The packages of each layer, lowest first. A package may import only those before it."""
+UPWARD_IMPORT = ("client/consumer/sync.py", "ringlog.client.outputs.stage")
+"""The only exception: `Consumer.run` takes `output`. `client.outputs` does not import it back."""
 
 LIBRARY_HOMES = {
     "kazoo": (
@@ -281,7 +283,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/runtime/disk_probe.py": ("*", "times the disk on a dedicated thread"),
     "client/consumer/handlers/call_ends.py": ("asyncio concurrent", "waits for a returned future"),
     "client/group/acks/held_acks.py": ("threading", "workers and producers' threads share it"),
-    "client/producer/transactions/output_writer.py": ("threading", "commits on its own thread"),
+    "client/outputs/writer.py": ("threading", "commits on its own thread"),
     "client/runtime/handler_sends.py": ("asyncio", "a task waits for its call's deliveries"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/systemd.py": ("socket", "notifies the service manager"),
@@ -362,6 +364,7 @@ def package_violations(source: Source) -> list[str]:
         f"{source.path}:{line}: {order[own]} must not import {order[other]} ({name})"
         for line, name in _imports(source)
         if own is not None and (other := rank(name)) is not None and other > own
+        if not (source.path == UPWARD_IMPORT[0] and name.startswith(UPWARD_IMPORT[1]))
     ]
 
 

@@ -37,7 +37,7 @@ SLOW_S = 7
 """Longer than a transaction may take."""
 BACKOFF_MS = 10
 MAX_HOLD_UP_MS = 8_000
-WRITER = "ringlog.client.producer.transactions.output_writer"
+WRITER = "ringlog.client.outputs.writer"
 
 
 class Process:

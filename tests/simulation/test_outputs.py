@@ -8,7 +8,7 @@ from tests.simulation.mutant_trial import applied
 from tests.simulation.mutants import Mutant
 from tests.simulation.output_world import World
 
-WRITER = "client/producer/transactions/output_writer.py"
+WRITER = "client/outputs/writer.py"
 MUTANTS = {
     Mutant(
         "a writer commits although the group has fenced it",
@@ -18,7 +18,7 @@ MUTANTS = {
     ): "OUT1",
     Mutant(
         "a refused output fails the oldest record of its transaction",
-        "client/group/acks/output_queue.py",
+        "client/outputs/queue.py",
         "elif self._count > 1:",
         "elif False:",
         seed=4,

@@ -1,8 +1,18 @@
-"""What the rest of a consumer asks of an `OutputQueue`, which itself depends on the member."""
+"""What a consumer asks of the queue in `client.outputs`, which is a higher package."""
 
-from typing import Protocol
+from typing import Any, Protocol
 
+from ringlog.client.group.acks.in_flight_blocks import Block
+from ringlog.client.group.redelivery.aborted_transactions import Place
 from ringlog.client.health import Health
+
+Row = tuple[Any, ...]
+"""The arguments of a producer's `send`."""
+Call = tuple[Block, int, tuple[Row, ...], tuple[Place, ...]]
+"""The record's block and offset, the outputs, and the other records of a batch that they are for.
+
+It is a plain tuple, because there is one for each record.
+"""
 
 
 class PendingOutputs(Protocol):

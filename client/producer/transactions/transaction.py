@@ -319,7 +319,7 @@ class TransactionCore(NotCopyable, ABC):
         elif refused is not None or (cause is outcome and not _is_blameless(cause)):
             fault = Fault.RECORD
         elif isinstance(cause, TransactionAborted) and 2 * took_ms > owner.timeout_ms:
-            fault = Fault.NONE if permit.was_delayed else Fault.SLOW
+            fault = Fault.SLOW if permit.delay is None else Fault.NONE
         else:
             fault = Fault.NONE
         owner.aborts = owner.aborts + 1 if fault is Fault.NONE else 0

@@ -25,12 +25,13 @@ class SendPermit:
         """The producer id and the epoch."""
         self.error: RinglogError | None = _aborted()
         """The first reason why nothing more may be sent. None while a transaction can commit."""
-        self.was_delayed = False
-        """Whether a batch of this transaction needed a retry."""
+        self.delay: RinglogError | None = None
+        """The latest error for which a batch of this transaction needed a retry."""
 
     def grant(self, producer: tuple[int, int]) -> None:
         """Open a transaction. No batch may be unfinished."""
-        self.producer, self.was_delayed = producer, False
+        self.producer = producer
+        self.delay = None
         self.error = None
 
     def revoke(self, error: RinglogError | None = None) -> None:
@@ -85,7 +86,7 @@ class TransactionalSender(Sender):
         return permit.error is None
 
     def _back_off(self, queue: PartitionQueue, error: RinglogError, now_ms: int) -> None:
-        self._permit.was_delayed = True
+        self._permit.delay = error
         super()._back_off(queue, error, now_ms)
 
     def _complete(self, batch: Batch, base_offset: int, error: RinglogError | None) -> None:

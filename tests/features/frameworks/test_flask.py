@@ -128,6 +128,35 @@ def test_a_call_is_committed_if_it_returns_and_else_rolled_back(broker, shop, wa
     assert shop.stored() == [0, 2]
 
 
+@pytest.mark.parametrize("how", ["blocking", "async", "batches", "batches that commit"])
+def test_a_call_that_nacks_is_rolled_back(broker, shop, how):
+    def handle(record):
+        shop.session.add(shop.Item(n=record.offset))
+        if record.offset == 1 and record.attempt == 1:
+            consumer.nack(record, delay_ms=0)
+            if how == "batches that commit":
+                shop.session.rollback()
+        elif how == "batches that commit":
+            shop.session.commit()
+        shop.session.query(shop.Item).count()
+
+    async def consume():
+        nonlocal consumer
+        async with AsyncConsumer("t", bootstrap_servers=broker.address, group_id="g") as consumer:
+            await consumer.run(handle, until_end=True)
+
+    make_topic(broker.address, "t", records=3)
+    if how == "async":
+        asyncio.run(consume())
+    else:
+        with consumer_of(broker.address, "t", group_id="g") as consumer:
+            if how == "blocking":
+                consumer.run(handle, until_end=True)
+            else:
+                consumer.run_batches(lambda batch: list(map(handle, batch)), until_end=True)
+    assert sorted(shop.stored()) == [0, 1, 2]
+
+
 @pytest.mark.parametrize("concurrency", [1, 3])
 def test_each_call_has_its_own_g_and_teardown(broker, shop, concurrency):
     ended = []

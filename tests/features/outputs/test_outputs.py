@@ -16,8 +16,7 @@ from ringlog.client import (
     RejectRecord,
     UnknownTopic,
 )
-from ringlog.client.group.acks import output_queue
-from ringlog.client.producer.transactions import output_writer
+from ringlog.client.outputs import queue, writer
 from ringlog.idempotency import MemoryStore, idempotent
 from tests.features.transactions.native.pipeline import dead_letters_of, failing_at, numbers_except
 from tests.fixtures.waiting import until
@@ -225,9 +224,9 @@ def test_queued_batch_that_loses_a_record_is_called_again(pipeline, monkeypatch)
     pipeline.fill(20)
     consumer = pipeline.consumer()
     is_lost = threading.Event()
-    write_all = output_writer.OutputWriter._write_all
+    write_all = writer.OutputWriter._write_all
     monkeypatch.setattr(
-        output_writer.OutputWriter, "_write_all", lambda self: is_lost.wait(60) and write_all(self)
+        writer.OutputWriter, "_write_all", lambda self: is_lost.wait(60) and write_all(self)
     )
     earlier = []
 
@@ -345,12 +344,12 @@ def test_members_and_restarts_share_few_ids(pipeline):
 
 
 def test_stuck_output_stops_the_calls_and_fails_no_record(pipeline, monkeypatch):
-    monkeypatch.setattr(output_queue, "MAX_QUEUED_BYTES", 2_000)
-    monkeypatch.setattr(output_queue, "SLOW_MS", 1_500)
+    monkeypatch.setattr(queue, "MAX_QUEUED_BYTES", 2_000)
+    monkeypatch.setattr(queue, "SLOW_MS", 1_500)
     is_free = threading.Event()
-    write = output_writer.OutputWriter._write
+    write = writer.OutputWriter._write
     monkeypatch.setattr(
-        output_writer.OutputWriter, "_write", lambda *given: is_free.wait() and write(*given)
+        writer.OutputWriter, "_write", lambda *given: is_free.wait() and write(*given)
     )
     pipeline.fill(100)
     consumer = pipeline.consumer(max_processing_ms=1_000, max_attempts=1, ack_timeout_ms=1_000)

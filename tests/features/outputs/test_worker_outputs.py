@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client import BatchProducer, Consumer, NotAuthorized
+from ringlog.client import Admin, BatchProducer, Consumer, NotAuthorized
 from tests.features.worker.test_worker import Shop
 from tests.features.worker.test_worker_jobs import log_of
 from tests.fixtures.clients import make_topic
@@ -21,6 +21,17 @@ async def double_async(order: Order):
 
 def double_each(orders: list[Order]):
     return [double(order) for order in orders]
+
+def reuse(order: Order):
+    line = {}
+    for line["total"] in (order.total, 0):
+        yield line
+
+def copy(order: Order | None):
+    return order
+
+def largest_first(orders: list[Order]):
+    return sorted(orders, key=lambda order: -order.total)
 """
 
 
@@ -54,6 +65,39 @@ def test_worker_stores_the_outputs_of_good_records_once(shop, command):
 def test_function_that_needs_an_option_is_refused(shop, function, hint):
     with shop.worker(function) as process:
         assert hint in log_of(process, code=2)
+
+
+def outputs_of(shop, *command, code=0, config=None):
+    """Return the worker's log, and the key and value of each output."""
+    with Admin(shop.address) as admin:
+        admin.create_topic(output := f"{shop.name}-out", config=config)
+    with shop.worker(*command, "--output", output, "--until-end") as process:
+        log = log_of(process, code=code)
+    with Consumer(bootstrap_servers=shop.address, value_deserializer="json") as reader:
+        return log, [(record.key, record.value) for record in reader.replay(output)]
+
+
+def send_with_keys(shop, *values):
+    make_topic(shop.address, shop.name)
+    with BatchProducer(shop.address, value_serializer="json") as producer:
+        for key, value in enumerate(values):
+            producer.send(shop.name, value, key=key, partition=0)
+
+
+def test_worker_sends_what_was_yielded(shop):
+    send_with_keys(shop, {"total": 5})
+    assert outputs_of(shop, "reuse")[1] == [(b"0", {"total": 5}), (b"0", {"total": 0})]
+
+
+def test_worker_passes_a_deletion_on(shop):
+    send_with_keys(shop, None)
+    assert outputs_of(shop, "copy", config={"cleanup.policy": "compact"})[1] == [(b"0", None)]
+
+
+def test_worker_refuses_a_sorted_batch(shop):
+    send_with_keys(shop, *({"total": total} for total in range(4)))
+    log, outputs = outputs_of(shop, "largest_first", "--batch=4", code=2)
+    assert ("another order" in log, outputs) == (True, [])
 
 
 def test_output_needs_only_the_rights_on_the_group_and_the_topics(tmp_path):

@@ -7,6 +7,7 @@ import sys
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
@@ -14,7 +15,9 @@ from ringlog.client import BadRecords, Record
 from ringlog.client.decisions import Undecodable
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.batches import is_unchanged
-from ringlog.client.output import check_output_handler, exhausted
+from ringlog.client.outputs.batch_results import serialized_batch
+from ringlog.client.outputs.results import awaited, must_await, serialized
+from ringlog.client.outputs.stage import check_output_handler
 from ringlog.client.runtime.current_records import current_records
 from ringlog.envelope import Envelope
 
@@ -29,6 +32,7 @@ class Function(NamedTuple):
     annotation: object
     """That of its first parameter, or of the items of a batch. `Any` if there is none."""
     is_async: bool
+    has_output: bool = False
 
     @property
     def value_type(self) -> object:
@@ -43,26 +47,27 @@ class Function(NamedTuple):
 
     def handler(self, reject: Callable[[Record, Exception], object]) -> Callable[[Record], object]:
         """Return the handler for a consumer's `run`. `reject` dead-letters a record."""
+        call = self._call_for_output if self.has_output else self.call
         if self._takes_records:
-            return self.call
+            return call
 
         def handle(record: Record) -> object:
             current_records.set(record)
             if self.annotation is not Envelope:
-                return self.call(record.value)
+                return call(record.value)
             try:
                 envelope = Envelope.from_record(record)
             except DeserializationFailed as error:
                 reject(record, Undecodable(error.cause))
                 return None
-            return self.call(envelope)
+            return call(envelope)
 
         return handle
 
     def handle_batch(self, records: list[Record]) -> object:
         """Call the function as the handler of a consumer's `run_batches`."""
         if self._takes_records:
-            return self.call(records)
+            return self._call_with_batch(records.copy(), records)
         current_records.set(records)
         is_envelope = self.annotation is Envelope
         values = _envelopes(records) if is_envelope else [record.value for record in records]
@@ -81,8 +86,23 @@ class Function(NamedTuple):
                 return await call
 
         with reporting_changes():
-            result = self.call(given)
+            result = self._call_with_batch(records, given)
         return finish(result) if self.is_async and inspect.isawaitable(result) else result
+
+    def _call_with_batch(self, records: list[Record], given: list[Any]) -> object:
+        if not self.has_output:
+            return self.call(given)
+        serialize = partial(serialized_batch, records=records, given=given, inputs=given.copy())
+        return self._call_for_output(given, serialize)
+
+    def _call_for_output(
+        self, given: object, serialize: Callable[[object], object] = serialized
+    ) -> object:
+        """Serialize within the call, where the lifespan, time limit and transaction apply."""
+        result = self.call(given)
+        if self.is_async and must_await(result):
+            return _serialized_later(result, serialize)
+        return serialize(result)
 
     def check_takes_one(self, *, is_json: bool) -> None:
         """Raise InvalidArgument if the function seems to be written for `--batch`."""
@@ -106,6 +126,10 @@ class Function(NamedTuple):
                 hint="define it like this: def store(orders: list[Order])",
             )
         return self._replace(annotation=next(iter(get_args(self.annotation)), Any))
+
+
+async def _serialized_later(pending: object, serialize: Callable[[object], object]) -> object:
+    return serialize(await awaited(pending))
 
 
 def _envelopes(records: list[Record]) -> list[Envelope]:
@@ -150,14 +174,7 @@ def load(target: str, *, has_output: bool = False) -> Function:
     annotation = next(iter(signature.parameters.values())).annotation
     is_async = inspect.iscoroutinefunction(call) or inspect.iscoroutinefunction(body)
     is_async |= inspect.isasyncgenfunction(body)
-    if inspect.isgeneratorfunction(body) or inspect.isasyncgenfunction(body):
-        call = _exhausting(call) if has_output else call
-    return Function(call, _resolve(target, annotation, body), is_async)
-
-
-def _exhausting(generator: Callable[[Any], object]) -> Callable[[Any], object]:
-    """Let a generator's body run during the call, where the lifespan and time limit apply."""
-    return lambda given: exhausted(generator(given))
+    return Function(call, _resolve(target, annotation, body), is_async, has_output)
 
 
 def set_up_django() -> None:

@@ -13,10 +13,11 @@ This module does no I/O. Only `add` may be called without the consumer's lock.
 
 import enum
 from collections.abc import Callable, Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError
 from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
+from ringlog.client.group.acks.pending_outputs import Call, Row
 from ringlog.client.group.failure_reasons import text_of
 from ringlog.client.group.failures.causes import Cause
 from ringlog.client.group.failures.policy import Source
@@ -34,15 +35,13 @@ MAX_CALLS = 50_000
 """The most calls in one transaction."""
 SLOW_MS = 5_000
 """The time without a commit from which `health` reports the wait."""
-DEADLINE_CHECK_MS = 250
+STALL_MS = 1_000
+"""After so long without a commit, no call starts.
 
-Row = tuple[Any, ...]
-"""The arguments of a producer's `send`."""
-Call = tuple[Block, int, tuple[Row, ...], tuple[Place, ...]]
-"""The record's block and offset, the outputs, and the other records of a batch that they are for.
-
-It is a plain tuple, because there is one for each record.
+A transaction needs the GIL several times. If each call holds the GIL for seconds, the writer gets
+one turn between two calls, and every transaction would time out.
 """
+DEADLINE_CHECK_MS = 250
 
 
 class Obstacle(enum.Enum):
@@ -76,7 +75,9 @@ class Work(NamedTuple):
 class OutputQueue:
     """The calls of one run whose outputs are not stored yet, oldest first."""
 
-    def __init__(self, core: GroupCore, wake_writer: Callable[[], object]) -> None:
+    def __init__(
+        self, core: GroupCore, wake_writer: Callable[[], object], clock_ms: Callable[[], int]
+    ) -> None:
         self.queued_bytes = 0
         self.has_new_success = False
         """Whether a call has ended since the failure policy was last told."""
@@ -85,6 +86,7 @@ class OutputQueue:
         """What has ended the writer, and so ends the run."""
         self._core = core
         self._wake_writer = wake_writer
+        self._clock_ms = clock_ms
         self._queued: list[Call] = []
         self._taken: list[Call] = []
         """The calls that the writer has seen. The first `_count` are in its transaction."""
@@ -93,12 +95,14 @@ class OutputQueue:
         self._last_failure: Failure | None = None
         self._since_ms: int | None = None
         """Since when the writer has had work without a commit."""
+        self._had_running_calls = False
+        """Whether a call was running when the latest transaction began."""
         self._deadlines_due_ms = 0
 
     @property
     def is_full(self) -> bool:
         """Whether the workers must wait."""
-        return self.queued_bytes >= MAX_QUEUED_BYTES
+        return self.queued_bytes >= MAX_QUEUED_BYTES or self.waited_ms(self._clock_ms()) >= STALL_MS
 
     @property
     def is_empty(self) -> bool:
@@ -129,9 +133,15 @@ class OutputQueue:
                 self.is_writer_idle = False
                 if self._since_ms is None:
                     self._since_ms = now_ms
+                self._had_running_calls = bool(self._core.backlog.prefetched.in_progress)
                 return work
-        self._since_ms = None
+        self._end_wait()
         return None
+
+    def _end_wait(self) -> None:
+        self._core.needs_wakeup |= self.is_full
+        self._since_ms = None
+        self._last_failure = None
 
     def _take_queued(self) -> list[Call]:
         calls = self._queued.copy()
@@ -175,11 +185,12 @@ class OutputQueue:
         self._core.in_flight.request_step(sends_acks=True)  # records may wait for these
         del self._taken[: self._count]
         self._most = min(MAX_CALLS, 2 * self._most)
-        self._last_failure = None
-        self._since_ms = None
+        self._end_wait()
 
     def on_failed(self, failure: Failure, now_ms: int) -> None:
         """Decide what the next transaction contains, or that a record has failed."""
+        if failure.obstacle is Obstacle.TOO_SLOW and self._had_running_calls:
+            failure = failure._replace(obstacle=Obstacle.OUTAGE)  # they may have held the GIL
         obstacle = failure.obstacle
         is_repeated = self._last_failure is not None and self._last_failure.obstacle is obstacle
         self._last_failure = failure
@@ -196,8 +207,7 @@ class OutputQueue:
             self._most = max(1, self._calls_before(failure.first_refused))
         elif obstacle is Obstacle.OUTPUT_REFUSED or is_repeated:  # a freeze looks slow once
             self._fail_oldest(failure.error, now_ms)
-            self._last_failure = None
-            self._since_ms = None
+            self._end_wait()
 
     def on_writer_ended(self, error: BaseException) -> None:
         """Have the polling thread end the run with this error."""
@@ -297,12 +307,14 @@ class OutputQueue:
         """Report a wait that has lasted for `SLOW_MS`, with its monotonic start."""
         if self._since_ms is None or self.waited_ms(now_ms) < SLOW_MS:
             return None
-        why = "no response" if self._last_failure is None else self._last_failure.error.cause
+        error = None if self._last_failure is None else self._last_failure.error
+        why = "no response" if error is None else error.cause
+        hint = (error and error.hint) or "see ringlog doctor"
         return Health(
             "waiting",
             self._since_ms,
             f"the outputs of {len(self._taken) + len(self._queued)} calls are not stored: {why}",
-            "the consumer keeps trying, and uses no attempts; see ringlog doctor",
+            f"the consumer keeps trying, and uses no attempts; {hint}",
         )
 
 

@@ -31,11 +31,11 @@ from ringlog.client.errors import (
     UnsupportedVersion,
     own_copy,
 )
-from ringlog.client.group.acks.output_queue import Failure, Obstacle, OutputQueue, Work
 from ringlog.client.group.failures import dead_letter_log
 from ringlog.client.network import operations
 from ringlog.client.network.engine import monotonic_ms, new_rng
 from ringlog.client.network.requests import AtLeader
+from ringlog.client.outputs.queue import Failure, Obstacle, OutputQueue, Work
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.sync import BatchProducer
 from ringlog.client.producer.transactions.transactional_id import TransactionalId
@@ -75,7 +75,7 @@ class OutputWriter:
     ) -> None:
         """With `is_job`, the run ends if nothing can be committed for `max_pause_ms`."""
         self._work_available = threading.Event()
-        self.queue = OutputQueue(group.core, self._work_available.set)
+        self.queue = OutputQueue(group.core, self._work_available.set, monotonic_ms)
         self.thread = threading.Thread(target=self._run, name="ringlog-output", daemon=True)
         self._group = group
         self._topic = topic
@@ -178,10 +178,12 @@ class OutputWriter:
         if failure is None:
             return None
         is_late = monotonic_ms() - began_ms >= TIMEOUT_MS
-        is_slow = is_late and not self._owner.permit.was_delayed
+        delay = self._owner.permit.delay
         if (request := self._owner.decide(commit=False)) is not None:
             self._call(self._owner.end(request))  # if that fails, the next `begin` repeats it
-        if is_slow and isinstance(failure.error, TransactionAborted):
+        if delay is not None and isinstance(failure.error, TransactionAborted | DeadlineExceeded):
+            return failure._replace(error=delay)  # the timeout is only its effect
+        if is_late and isinstance(failure.error, TransactionAborted):
             return failure._replace(obstacle=Obstacle.TOO_SLOW)
         return failure
 

@@ -1,0 +1,247 @@
+"""Turn what a handler returns or yields into records.
+
+A value is serialized at its `yield` or `return`, because the handler may reuse the object, and the
+end of its transaction may make a database row unreadable. Serializing a result again changes
+nothing, so a caller that wraps the handler can do it first, inside its wrappers.
+"""
+
+import enum
+import inspect
+from collections.abc import AsyncGenerator, Iterator
+from contextlib import aclosing, closing, nullcontext
+from datetime import UTC, datetime, timedelta
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from typing import Any
+
+import msgspec
+
+from ringlog.client.errors import RecordTooLarge, UnusableSetUp
+from ringlog.client.group.acks.pending_outputs import Row
+from ringlog.client.outputs.queue import OVERHEAD_BYTES
+from ringlog.client.producer.serializers import (
+    Headers,
+    HeadersLike,
+    to_bytes,
+    to_headers,
+    value_function,
+)
+from ringlog.client.producer.timestamps import check_timestamp
+from ringlog.client.record import Record, first_appearance
+from ringlog.client.runtime.arguments import SECONDS, existing_topic
+from ringlog.client.values.json_writer import SHARED_WRITER, encode_plain
+from ringlog.client.values.plain_values import is_plain
+
+MAX_OUTPUTS = 100_000
+MAX_OUTPUT_BYTES = 32 * 1024 * 1024
+"""The limits of one call, whose outputs must fit into one transaction."""
+TRACE_HEADERS = frozenset({"traceparent", "tracestate", "baggage"})
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_to_json = value_function("json")
+_attributes_of = SHARED_WRITER.attributes_of
+
+
+class _Key(enum.Enum):
+    OF_INPUT = enum.auto()
+
+    def __repr__(self) -> str:
+        return "<the input's>"
+
+
+class Output(msgspec.Struct, frozen=True):
+    """A handler's result with its own key, topic, headers or timestamp, for a run with `output`.
+
+    Example::
+
+        def route(order):
+            return Output(order.value, key=order.value["shop"], topic="orders-by-shop")
+    """
+
+    value: Any
+    """Sent like any other result, except that None is a tombstone."""
+    key: Any = _Key.OF_INPUT
+    """Bytes, text, an int, a UUID, or None for no key. The default is the input's key."""
+    topic: str | None = None
+    """The default is the run's `output`."""
+    headers: HeadersLike | None = None
+    """They are sent in addition to the input's trace."""
+    timestamp_ms: int | datetime | None = None
+    """Unix milliseconds, or a datetime with a time zone. The default is the input's timestamp."""
+
+
+class _CheckedOutput(msgspec.Struct, frozen=True):
+    """An `Output` whose fields are valid, and can no longer change."""
+
+    value: bytes | None
+    key: bytes | _Key | None
+    topic: str | None
+    headers: Headers
+    timestamp_ms: int | datetime | None
+
+
+_Item = bytes | _CheckedOutput | None
+
+
+class Yielded:
+    """What a generator has yielded."""
+
+    def __init__(self) -> None:
+        self.items: list[_Item] = []
+        self._size_bytes = 0
+
+    def add(self, result: object) -> None:
+        """Serialize the next item. Raises as soon as the call is over a limit."""
+        item = _item_of(result)
+        self.items.append(item)
+        if len(self.items) > MAX_OUTPUTS:
+            raise RecordTooLarge(
+                f"one call has yielded more than {MAX_OUTPUTS} outputs",
+                hint="divide the work into several input records",
+            )
+        self._size_bytes += len((item.value if isinstance(item, _CheckedOutput) else item) or b"")
+        _check_size(self._size_bytes)
+
+
+Serialized = _Item | Yielded
+
+
+def takes_input_key(output: Output) -> bool:
+    """Return True if the handler has left the key to its default."""
+    return output.key is _Key.OF_INPUT
+
+
+def must_await(result: object) -> bool:
+    """Return True if an async handler's result must go through `awaited` first."""
+    if result is None or type(result) is dict:
+        return False
+    return isinstance(result, AsyncGeneratorType) or inspect.isawaitable(result)
+
+
+async def awaited(pending: Any) -> object:  # noqa: ANN401 an awaitable or an async generator
+    """Return an awaitable's result, or run an async generator to its end."""
+    if not isinstance(pending, AsyncGeneratorType):
+        return await pending
+    generator: AsyncGenerator[object, None] = pending
+    yielded = Yielded()
+    async with aclosing(generator):
+        async for item in generator:
+            yielded.add(item)
+    return yielded
+
+
+def serialized(result: object) -> Serialized:
+    """Serialize the result for one record. A generator is run to its end."""
+    if result is None or type(result) is bytes or type(result) is Yielded:
+        return result
+    if type(result) is dict:
+        return _value_of(result)
+    _check_has_run(result)
+    if not isinstance(result, Iterator):
+        return _item_of(result)
+    yielded = Yielded()
+    with closing(result) if isinstance(result, GeneratorType) else nullcontext():
+        for item in result:
+            yielded.add(item)
+    return yielded
+
+
+def _item_of(result: object) -> _Item:
+    if result is None or isinstance(result, _CheckedOutput):
+        return result
+    if not isinstance(result, Output):
+        return _value_of(result)
+    time = result.timestamp_ms
+    return _CheckedOutput(
+        value=_value_of(result.value),
+        key=result.key if takes_input_key(result) else to_bytes("key", result.key, None),
+        topic=None if result.topic is None else existing_topic(result.topic),
+        headers=() if result.headers is None else to_headers(result.headers),
+        timestamp_ms=None if time is None or check_timestamp(time) is None else time,
+    )
+
+
+def _value_of(value: object) -> bytes | None:
+    if type(value) is dict and (data := _plain_json(value)) is not None:
+        return data  # the serializer would take longer for the same result
+    is_raw = isinstance(value, bytes | bytearray | memoryview | str)
+    return to_bytes("value", value, None if is_raw else _to_json)
+
+
+def _plain_json(value: object) -> bytes | None:
+    try:
+        data = encode_plain(value) if is_plain(value, _attributes_of) else None
+    except Exception:  # noqa: BLE001 the serializer accepts more, or has a clearer error
+        return None
+    return data
+
+
+def _check_has_run(result: object) -> None:
+    if isinstance(result, CoroutineType | AsyncGeneratorType):
+        if isinstance(result, CoroutineType):
+            result.close()
+        raise UnusableSetUp(
+            "the handler returned a coroutine or an async generator, but it is never awaited",
+            hint="use AsyncConsumer for an async handler, and await what the handler calls",
+        )
+
+
+def _check_size(size_bytes: int) -> None:
+    if size_bytes > MAX_OUTPUT_BYTES:
+        raise RecordTooLarge(
+            f"the outputs of one call have {size_bytes} bytes, but the limit is {MAX_OUTPUT_BYTES}",
+            hint="divide the work into several input records, or use smaller batches",
+        )
+
+
+def rows_of(
+    result: Serialized, topic: str | None, source: Record, *, none_deletes: bool = False
+) -> tuple[tuple[Row, ...], int]:
+    """Return the outputs of a result and their size.
+
+    Args:
+        result: What `serialized` has returned.
+        topic: The run's `output`, or None if the run also reads that topic.
+        source: The input, with the key as it was stored.
+        none_deletes: Whether None is sent as a tombstone.
+    """
+    timestamp = _timestamp_of(source)
+    trace = tuple(pair for pair in source.headers if pair[0] in TRACE_HEADERS)
+    rows = []
+    size_bytes = OVERHEAD_BYTES
+    for item in result.items if isinstance(result, Yielded) else (result,):
+        if item is None and not none_deletes:
+            continue
+        if isinstance(item, _CheckedOutput):
+            value = item.value
+            key = source.key if item.key is _Key.OF_INPUT else item.key
+            to = item.topic or topic
+            headers = _with_trace(item.headers, trace)
+            time = timestamp if item.timestamp_ms is None else item.timestamp_ms
+        else:
+            value = item
+            key = source.key
+            to = topic
+            headers = trace
+            time = timestamp
+        if to is None:
+            raise UnusableSetUp(
+                "the output topic is also an input, so each result would be handled again for ever",
+                hint="choose another output; for a loop that ends, return Output(value, topic=...)",
+            )
+        rows.append((to, value, key, headers, None, time))
+        size_bytes += len(value or b"") + len(key or b"")
+        size_bytes += sum(len(content or b"") for _, content in headers)
+    _check_size(size_bytes)
+    return tuple(rows), size_bytes + OVERHEAD_BYTES * len(rows)
+
+
+def _with_trace(headers: Headers, trace: Headers) -> Headers:
+    own = {name for name, _ in headers}
+    return (*headers, *(pair for pair in trace if pair[0] not in own))
+
+
+def _timestamp_of(record: Record) -> int | datetime | None:
+    _, timestamp_ms = first_appearance(record)  # a redriven copy has the time of the redrive
+    if timestamp_ms in SECONDS:  # `send` would take the number for a mistake
+        return _EPOCH + timedelta(milliseconds=timestamp_ms)
+    return None if timestamp_ms < 0 else timestamp_ms
