@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from ringlog.client import BatchProducer, InvalidArgument, Output, Record
+from ringlog.client import AsyncBatchProducer, BatchProducer, InvalidArgument, Output, Record
 from ringlog.client.outputs.batch_results import serialized_batch
 from tests.features.outputs.test_outputs import KINDS, TIME_MS, fill_with_keys, run, stored
 
@@ -145,3 +145,21 @@ def test_output_chooses_its_timestamp(pipeline, kind):
     fill_with_keys(pipeline, 3, 1, timestamp_ms=TIME_MS)
     run(pipeline, kind, lambda record: Output("x", timestamp_ms=times[int(record.value)]))
     assert [one.timestamp for one in stored(pipeline)] == [TIME_MS + 1, 86_400_000 * 400, TIME_MS]
+
+
+def test_send_and_wait_takes_a_timestamp(pipeline):
+    """Later sends take the short path."""
+
+    async def send_in_loop():
+        async with AsyncBatchProducer(pipeline.address) as producer:
+            for time in times:
+                await producer.send_and_wait(pipeline.sink, "x", timestamp_ms=time, timeout=30)
+
+    times = range(TIME_MS, TIME_MS + 20)
+    with BatchProducer(pipeline.address) as producer:
+        for time in times:
+            producer.send_and_wait(pipeline.sink, "x", timestamp_ms=time, timeout=30)
+        with pytest.raises(InvalidArgument, match="looks like seconds"):
+            producer.send_and_wait(pipeline.sink, "x", timestamp_ms=TIME_MS // 1000, timeout=30)
+    asyncio.run(send_in_loop())
+    assert [one.timestamp for one in stored(pipeline)] == 2 * list(times)
