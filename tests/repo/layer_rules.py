@@ -125,6 +125,8 @@ STREAM_HOME = "broker/runtime/stdio.py"
 """The module that writes to stdout and stderr. It uses file calls but opens no files."""
 MEMORY_MAP_HOME = "client/runtime/forks.py"
 """The module that maps anonymous memory, which is not a file."""
+EXIT_REPORT_HOMES = ("client/network/lost_records.py", "client/network/parent_reports.py")
+"""The modules that report lost records on stderr and to the parent, as the process ends."""
 FILE_MODULES = {"pathlib", "shutil", "tempfile", "mmap", "fcntl", "glob", "io", "fileinput"}
 FILE_CALLS = {
     *("open", "read", "write", "pread", "preadv", "pwrite", "pwritev", "lseek"),
@@ -284,7 +286,9 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/consumer/handlers/call_ends.py": ("asyncio concurrent", "waits for a returned future"),
     "client/group/acks/held_acks.py": ("threading", "workers and producers' threads share it"),
     "client/outputs/writer.py": ("threading", "commits on its own thread"),
-    "client/runtime/handler_sends.py": ("asyncio", "a task waits for its call's deliveries"),
+    "client/runtime/handler_sends.py": ("asyncio threading", "a call waits for its deliveries"),
+    "client/runtime/stray_sends.py": ("threading", "no thread may wait for its own event loop"),
+    "client/network/parent_reports.py": ("*", "a random secret names the report's file"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/systemd.py": ("socket", "notifies the service manager"),
     "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),
@@ -380,7 +384,8 @@ def library_violations(source: Source) -> list[str]:
 
 def file_violations(source: Source) -> list[str]:
     """Find file system access in a product layer that bypasses `storage/fs`."""
-    if source.folder not in LAYERS or source.path in {*FILE_HOMES, STREAM_HOME, MEMORY_MAP_HOME}:
+    homes = {*FILE_HOMES, STREAM_HOME, MEMORY_MAP_HOME, *EXIT_REPORT_HOMES}
+    if source.folder not in LAYERS or source.path in homes:
         return []
     calls = {"open", *(f"os.{name}" for name in FILE_CALLS)}
     found = [(line, name) for line, name in _imports(source) if name.split(".")[0] in FILE_MODULES]
