@@ -5,6 +5,8 @@
 - `--until-end` stops when every partition reaches the end offset that it had at the start, or the
   offset that compaction has reached since, so that no key is missed.
 - `--since` and `--until` select each record by its time, as in `Consumer.replay`.
+- `--key` reads every partition, because a key's partition depends on the producer, and on the
+  number of partitions at the time.
 - If one partition fails, the others are read to their end before its error is raised.
 
 Reading with `--group` is implemented in `consume_group`.
@@ -12,6 +14,7 @@ Reading with `--group` is implemented in `consume_group`.
 
 import dataclasses
 import heapq
+import os
 import sys
 import time
 from collections import deque
@@ -70,8 +73,9 @@ _LOST_HINT = "to read past such gaps, add --allow-incomplete"
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class _Range:
-    """The options that say where reading starts and ends."""
+    """The options that say where reading starts and ends, and which records are written."""
 
+    keys: tuple[bytes, ...]
     partition: tuple[int, ...]
     from_beginning: bool
     offset: int | None
@@ -106,6 +110,10 @@ class _Range:
         _reject_together(include_redriven=self.include_redriven, group=group_id)
         if self.since is not None and self.until is not None and self.since > self.until:
             raise InvalidArgument("--since is later than --until", hint="swap the two times")
+
+    def with_keys(self, records: list[Record]) -> list[Record]:
+        """Return the records that `--key` selects."""
+        return [one for one in records if one.key in self.keys] if self.keys else records
 
     @property
     def offset_reset(self) -> OffsetReset:
@@ -163,6 +171,15 @@ class _Range:
     type=click.IntRange(min=0),
     multiple=True,
     help="Read only this partition. Repeatable.",
+)
+@click.option(
+    "--key",
+    "keys",
+    type=os.fsencode,
+    metavar="TEXT",
+    multiple=True,
+    help="Print only records with exactly this key. --last and --max-records count only these "
+    "records. Repeatable.",
 )
 @click.option(
     "--offset", type=click.IntRange(min=0), help="Start at this offset. Requires --partition."
@@ -268,6 +285,11 @@ def command(  # noqa: PLR0913  one parameter per option
     topics, span = list(dict.fromkeys([topic, *more_topics])), _Range(**bounds)
     span.check(topics, group_id)
     _reject_together(peek=peek, from_beginning=span.from_beginning)
+    if span.keys and group_id is not None and not peek:
+        raise InvalidArgument(
+            "with --key, the group would acknowledge the other records without printing them",
+            hint="add --peek, or omit --group",
+        )
     check_output(group_id, ack=ack, peek=peek)
     write = _writer(form, template, delimiter, key_separator if print_key else None)
     write = _extended(write, form, null_marker, schema_registry)
@@ -388,9 +410,13 @@ def _seek_to_time(consumer: Consumer, since_ms: int, *, must_be_whole: bool) -> 
 
 
 def _seek_to_last(
-    consumer: Consumer, count: int, ends: dict[TopicPartition, int], errors: list[RinglogError]
+    consumer: Consumer,
+    count: int,
+    select: Callable[[list[Record]], list[Record]],
+    ends: dict[TopicPartition, int],
+    errors: list[RinglogError],
 ) -> None:
-    """Seek so that `count` records remain before `ends`, preferring the newest timestamps."""
+    """Seek so that `count` selected records remain before `ends`, preferring the newest."""
     firsts, span, starts = consumer.beginning_offsets(ends), count, dict(ends)
     tails: dict[TopicPartition, deque[tuple[int, int, TopicPartition]]] = {}
     # Not every offset has a record, so look further back until there are enough.
@@ -402,7 +428,7 @@ def _seek_to_last(
             consumer.seek(*one, starts[one])
             consumer.resume(one)
         for records in _polls_to_end(consumer, {one: ends[one] for one in short}, None, errors):
-            for record in records:
+            for record in select(records):
                 one = TopicPartition(record.topic, record.partition)
                 tails[one].append((record.timestamp, record.offset, one))
         if errors:
@@ -452,12 +478,13 @@ def _copy(
     try:
         if span.last is not None:
             ends = _end_offsets(consumer, bootstrap_servers, span, errors)
-            _seek_to_last(consumer, span.last, ends, errors)
+            _seek_to_last(consumer, span.last, span.with_keys, ends, errors)
         written = 0
         while not (errors or span.is_past or written == max_records):
             ends = None
             left = POLL_RECORDS if max_records is None else min(POLL_RECORDS, max_records - written)
-            for record in _poll(consumer, left, errors):
+            polled = _poll(consumer, POLL_RECORDS if span.keys else left, errors)
+            for record in span.with_keys(polled)[:left]:
                 if span.until is None or record.timestamp < span.until:
                     sys.stdout.buffer.write(write(record))
                     written += 1
@@ -465,7 +492,7 @@ def _copy(
             if ends is None:
                 ends = _end_offsets(consumer, bootstrap_servers, span, errors)
             most = None if max_records is None else max_records - written
-            _write_to_end(consumer, write, most, ends, errors, may_extend=span.until is None)
+            _write_to_end(consumer, write, most, ends, errors, span)
         if errors:
             raise errors[0]
     except OffsetOutOfRange as error:  # raised by either `poll` or `position`
@@ -480,18 +507,24 @@ def _write_to_end(
     max_records: int | None,
     ends: dict[TopicPartition, int],
     errors: list[RinglogError],
-    *,
-    may_extend: bool,
+    span: _Range,
 ) -> None:
     gaps = consumer._client.network.metadata.gaps  # noqa: SLF001 only for the progress bar
     left = sum(count_records(gaps(*one), consumer.position(*one), end) for one, end in ends.items())
-    total = left if max_records is None else min(left, max_records)
+    most_read = None if span.keys else max_records
+    total = left if most_read is None else min(left, most_read)
+    polls = _polls_to_end(consumer, ends, most_read, errors, may_extend=span.until is None)
     # Show no progress bar when the records themselves go to the terminal.
     with bar("reading", None if sys.stdout.isatty() else total) as advance:
-        for records in _polls_to_end(consumer, ends, max_records, errors, may_extend=may_extend):
-            for record in records:
+        for records in polls:
+            selected = span.with_keys(records)[:max_records]
+            for record in selected:
                 sys.stdout.buffer.write(write(record))
             advance(len(records))
+            if max_records is not None:
+                max_records -= len(selected)
+                if max_records == 0:
+                    break
 
 
 def _polls_to_end(
