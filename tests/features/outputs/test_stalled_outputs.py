@@ -1,0 +1,62 @@
+"""A stage that cannot commit says why, and lets its writer catch up."""
+
+import threading
+import time
+
+import pytest
+
+from ringlog.client import Consumer, EndNotReached
+from ringlog.client.outputs import queue, writer
+from ringlog.testing import LocalBroker
+from tests.fixtures.waiting import until
+
+
+def test_full_disk_is_not_called_a_timeout(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "TIMEOUT_MS", 1_000)
+    with LocalBroker(directory=tmp_path) as broker:
+        broker.produce("orders", "1")
+        broker.create_topic("invoices")
+        Consumer("orders", group_id="billing", bootstrap_servers=broker.address).close()
+    with (
+        LocalBroker(directory=tmp_path, disk_reserve_bytes=2**40) as broker,
+        Consumer(
+            "orders", group_id="billing", bootstrap_servers=broker.address, max_pause_ms=1_000
+        ) as consumer,
+        pytest.raises(EndNotReached, match=r"no output could be stored.*disk"),
+    ):
+        consumer.run(lambda record: record.value, output="invoices", until_end=True)
+
+
+def test_no_call_starts_while_a_commit_is_late(pipeline, monkeypatch):
+    """Otherwise calls that hold the GIL would leave the writer too few turns."""
+    monkeypatch.setattr(queue, "STALL_MS", 1)
+    monkeypatch.setattr(queue, "SLOW_MS", 500)
+    is_writing = threading.Event()
+    is_free = threading.Event()
+    write = writer.OutputWriter._write
+    calls = []
+
+    def write_later(*given):
+        is_writing.set()
+        return is_free.wait() and write(*given)
+
+    def function(record):
+        calls.append(record.offset)
+        if record.offset:
+            is_writing.wait(60)
+            time.sleep(0.002)
+        return record.value
+
+    monkeypatch.setattr(writer.OutputWriter, "_write", write_later)
+    pipeline.fill(100)
+    consumer = pipeline.consumer()
+    options = {"until_end": True, "output": pipeline.sink}
+    thread = threading.Thread(target=consumer.run, args=[function], kwargs=options)
+    thread.start()
+    try:
+        until(lambda: "are not stored" in consumer.health().why, consumer.health)
+        assert len(calls) < 100
+    finally:
+        is_free.set()
+        thread.join()
+    assert pipeline.output() == list(range(100))
