@@ -1,9 +1,10 @@
 """How the stores of `idempotent` write, expire and forget ids."""
 
 import asyncio
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from types import ModuleType
 
 import pytest
 import sqlalchemy as sa
@@ -12,7 +13,7 @@ from sqlalchemy.orm import sessionmaker
 
 from ringlog.client import InvalidArgument, Record
 from ringlog.client.runtime import skip_counts
-from ringlog.idempotency import MemoryStore, SQLiteStore, idempotent
+from ringlog.idempotency import MemoryStore, idempotent
 from ringlog.sqlalchemy import AsyncSQLAlchemyStore, SQLAlchemyStore
 from tests.features.outbox.shop import Base
 from tests.features.outbox.test_idempotent_batches import INSERT, batch, table
@@ -156,14 +157,27 @@ def test_async_store_expires_and_forgets(shop):
     assert len(seen) == 2
 
 
-def test_function_of_a_script_needs_a_name(tmp_path):
-    script = {"__name__": "__main__"}
-    exec("def handle(record): ...", script)
-    with closing(SQLiteStore(tmp_path / "shop.db")) as store:
-        with pytest.raises(InvalidArgument, match=r"name='__main__\.handle' keeps the ids"):
-            idempotent(store)(script["handle"])
-        assert idempotent(store, name="invoices")(script["handle"])(RECORD)
-    assert idempotent(MemoryStore())(script["handle"])(RECORD)
+def test_scripts_have_their_own_ids_and_keep_those_of_main(table, monkeypatch):
+    def handler_in(file):
+        script = ModuleType("__main__")
+        script.__file__ = file
+        script.seen = []
+        exec("def handle(records): seen.extend(one.offset for one in records)", vars(script))
+        with monkeypatch.context() as patch:
+            patch.setitem(sys.modules, "__main__", script)
+            return idempotent(table.store)(script.handle), script.seen
+
+    idempotent(table.store, name="__main__.handle")(len)(batch(0))
+    for file in ("invoices.py", "shipments.py"):
+        handle, seen = handler_in(file)
+        assert handle(batch(0, 1))
+        assert handle(batch(0, 1))
+        assert seen == [1]
+    handle.forget()
+    handle(batch(0, 1))
+    assert seen == [1, 0, 1]
+    with pytest.raises(InvalidArgument, match=r"name='__main__\.handle' keeps the ids"):
+        handler_in(None)
 
 
 def test_skips_are_counted_and_a_long_series_is_logged(caplog):

@@ -208,6 +208,7 @@ def test_waits_for_the_topic_and_dead_letters_invalid_values(shop, function):
                 return response.read().decode()
 
         until(lambda: "ringlog_worker_records_acked_total 2.0" in scrape(), scrape)
+        assert "ringlog_worker_records_skipped_total 0.0" in scrape()
         assert re.search(r"ringlog_worker_call_seconds_count [23]\.0", scrape())
         (shop.folder / "hold").touch()
         with BatchProducer(shop.address) as producer:
