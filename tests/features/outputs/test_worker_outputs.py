@@ -100,6 +100,51 @@ def test_worker_refuses_a_sorted_batch(shop):
     assert ("another order" in log, outputs) == (True, [])
 
 
+def test_worker_refuses_its_own_topic_as_output(shop):
+    shop.send({"total": 1})
+    with shop.worker("copy", "--output", shop.name, "--until-end") as process:
+        assert "also an input" in log_of(process, code=2)
+
+
+FLASK = """
+import dataclasses, flask
+
+app = flask.Flask("shop")
+
+@dataclasses.dataclass
+class Row:
+    total: int
+
+@app.teardown_appcontext
+def expire(_error):
+    for row in flask.g.get("rows", ()):
+        del row.total
+
+def lifespan():
+    with app.app_context():
+        yield
+
+def store(order: Order):
+    flask.g.rows = [Row(order.total)]
+    return flask.g.rows[0]
+
+async def store_async(order: Order):
+    return store(order)
+
+def store_each(orders: list[Order]):
+    return list(map(store, orders))
+"""
+
+
+@pytest.mark.parametrize("command", ["store", "store_async", "store_each --batch=2"])
+def test_flask_result_is_serialized_before_the_teardown(shop, command):
+    with (shop.folder / "shop.py").open("a") as module:
+        module.write(FLASK)
+    send_with_keys(shop, {"total": 5})
+    _, outputs = outputs_of(shop, *command.split(), "--lifespan=shop:lifespan")
+    assert outputs == [(b"0", {"total": 5})]
+
+
 def test_output_needs_only_the_rights_on_the_group_and_the_topics(tmp_path):
     with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
         admin.create_topic("in")
