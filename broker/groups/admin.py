@@ -32,7 +32,7 @@ from ringlog.client.errors import (
     StaleTopic,
     UnknownPartition,
 )
-from ringlog.client.group.failures.pause import PAUSE_HINT
+from ringlog.client.group.failures.pause import FAILING_HINT, PAUSE_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
@@ -179,10 +179,12 @@ def _damage_health(context: CoordinatorContext, rows: Sequence[GroupPartition]) 
 
 
 def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
-    """Return the health implied by hung or paused members. Heartbeat responses omit this."""
+    """Return the health implied by hung, paused or failing members. Heartbeats omit this."""
     members, hanging = group.membership.members, heartbeats.reconciler.hanging
-    reports = sorted((one, row.why, row.hint) for one, row in hanging.items()) or sorted(
-        (one, why, PAUSE_HINT) for one, why in heartbeats.paused.items()
+    reports = (
+        sorted((one, row.why, row.hint) for one, row in hanging.items())
+        or sorted((one, why, PAUSE_HINT) for one, why in heartbeats.paused.items())
+        or sorted((one, why, FAILING_HINT) for one, why in heartbeats.failing.items())
     )
     if not reports:
         return None

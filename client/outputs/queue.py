@@ -20,7 +20,7 @@ from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
 from ringlog.client.group.acks.pending_outputs import Call, Row
 from ringlog.client.group.failure_reasons import text_of
 from ringlog.client.group.failures.causes import Cause
-from ringlog.client.group.failures.policy import Source
+from ringlog.client.group.failures.failed_call import Source
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.redelivery.aborted_transactions import Place
 from ringlog.client.health import Health

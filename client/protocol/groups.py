@@ -212,6 +212,8 @@ class GroupHeartbeatRequest(Message):
     """Why the member has paused after failures. Sent in every heartbeat during the pause."""
     crowded: str = ""
     """Names the partitions in which other keys cannot pass a busy one, while there are any."""
+    failing: str = ""
+    """Names the error of a row of dead letters, until a call succeeds."""
 
 
 class GroupHeartbeatResponse(Message):

@@ -169,8 +169,8 @@ class World:
         for module in (WRITER, "ringlog.client.aio.producer"):
             patch.setattr(f"{module}.new_rng", lambda: random.Random(self.rng.random()))
         if self.retries_in_place:
-            patch.setattr("ringlog.client.group.redelivery.futility.FUTILE_RECORDS", 1)
-            patch.setattr("ringlog.client.group.failures.policy.DEFAULT_BACKOFF_MS", BACKOFF_MS)
+            patch.setattr("ringlog.client.group.failures.delays.FUTILE_RECORDS", 1)
+            patch.setattr("ringlog.client.group.failures.delays.DEFAULT_BACKOFF_MS", BACKOFF_MS)
         producer = partial(_Producer, self)
         producer.send = _Producer.send
         patch.setattr(f"{WRITER}.BatchProducer", producer)

@@ -103,8 +103,10 @@ class CallEnds:
             self._held.hold(self, record, sent, strays, failures)
         return is_open
 
-    def is_in_order(self, record: Record) -> bool:
-        """Return True if later records must follow this record's retry."""
+    def spares_retry(self, record: Record) -> bool:
+        """Return True if later records must follow a retry, and a dead letter is allowed."""
+        if self._core.failures.policy.is_at_ceiling:
+            return False
         order = self._core.member.group_settings.retry_order
         is_ordered = order == "block" or (order == "key" and record.key is not None)
         return is_ordered and not self._core.is_shared

@@ -51,8 +51,8 @@ class Owner(Protocol):
 
     consumer: Acknowledger
 
-    def is_in_order(self, record: Record, /) -> bool:
-        """Return True if later records must follow this record's retry."""
+    def spares_retry(self, record: Record, /) -> bool:
+        """Return True if later records must follow a retry, and a dead letter is allowed."""
 
     def take_back_if_overtaking(self, record: Record, /) -> bool:
         """Take a record back if it must follow the retry of an older one, and say so."""
@@ -118,7 +118,7 @@ class HeldAcks:
                     if may_have_failed and (errors := errors_of(sent)):
                         mark_seen(sent)
                         bad = [one for one in errors if cause_of(one, ()) is Cause.BAD_DATA]
-                        is_final = bool(bad) and owner.is_in_order(record)
+                        is_final = bool(bad) and owner.spares_retry(record)
                         self._fail(owner, record, (bad or errors)[0], is_final=is_final)
                     elif strays and (error := stray_sends.first_error(strays)):
                         self._fail(owner, record, error, is_final=False)  # it may be another's

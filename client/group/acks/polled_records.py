@@ -70,8 +70,8 @@ class ListLoop:
         """Return the records that the loop has not reached, perhaps after its current one."""
         reached = len(self.records) - length_hint(self._flags)
         start = max(0, reached - 1) if with_current else reached
-        # The application may have put other things into its list.
-        return [one for one in self.records[start:] if isinstance(one, Record)]
+        rest: list[object] = [*self.records[start:]]  # the application may have added other things
+        return [one for one in rest if isinstance(one, Record)]
 
 
 class PolledRecords(list[Record]):

@@ -39,7 +39,17 @@ _MYSQL_NUMBERS = {
     # A value is too large or invalid, or fails a check.
     **dict.fromkeys((1118, 1153, 1292, 1366, 1690, 3140, 3819, 4025), Meaning.BAD_ROW),
 }
+_POSTGRES_DRIVERS = {"psycopg", "psycopg2", "asyncpg"}
 _MYSQL_DRIVERS = {"pymysql", "asyncmy", "MySQLdb", "mysql"}
+_SQLITE_CODES = {
+    # The database is locked, read-only or full, or its file cannot be opened or written.
+    **dict.fromkeys((5, 6, 8, 10, 13, 14), Meaning.READ_ONLY),
+    # A value is too large, fails a constraint, or has the wrong type.
+    **dict.fromkeys((18, 19, 20), Meaning.BAD_ROW),
+}
+"""The primary result codes, which are the lowest byte of the extended ones."""
+_TOO_MANY_PARAMETERS = ("the number of query arguments cannot", "number of parameters must be")
+"""asyncpg and libpq refuse such a statement without a code, in the class of a lost connection."""
 
 
 def meaning_of(error: BaseException) -> Meaning | None:
@@ -55,14 +65,22 @@ def meaning_of(error: BaseException) -> Meaning | None:
             number = getattr(error, "errno", None) or error.args[0]
             if isinstance(number, int) and number > 0:
                 return _MYSQL_NUMBERS.get(number, Meaning.OTHER)
+        elif "sqlite3" in packages:
+            return _SQLITE_CODES.get(error.sqlite_errorcode & 0xFF, Meaning.OTHER)  # type: ignore[attr-defined]
         elif state := _sqlstate(error, packages):
             return _SQLSTATES.get(state) or _SQLSTATES.get(state[:2], Meaning.OTHER)
+        elif packages & _POSTGRES_DRIVERS and _has_too_many_parameters(error):
+            return Meaning.BAD_ROW
     return None
+
+
+def _has_too_many_parameters(error: BaseException) -> bool:
+    return any(text in str(error) for text in _TOO_MANY_PARAMETERS)
 
 
 def _sqlstate(error: BaseException, packages: set[str]) -> str | None:
     if "pg8000" in packages:
         return str(error.args[0]["C"])
-    if packages & {"psycopg", "psycopg2", "asyncpg"}:
+    if packages & _POSTGRES_DRIVERS:
         return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
     return None

@@ -20,7 +20,9 @@ The caller holds the consumer's lock.
 from collections.abc import Callable
 
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.failures.policy import RATE_LIMIT_STATUSES, FailedCall, FailurePolicy
+from ringlog.client.group.failures.causes import RATE_LIMIT_STATUSES
+from ringlog.client.group.failures.failed_call import FailedCall
+from ringlog.client.group.failures.policy import FailurePolicy
 from ringlog.client.record import Record
 
 NEAR_RECORDS = 2_000

@@ -143,6 +143,8 @@ class Member:
     _follows_pattern = False
     paused = ""
     """Why the consumer has paused after failures, or empty. Sent with each heartbeat."""
+    failing = ""
+    """The same for a row of dead letters. It can change often, so it hastens no heartbeat."""
     is_alone = False
     """Whether the coordinator has said that the group has no other member."""
     handlers = 1
@@ -537,6 +539,7 @@ class Member:
             self._partition_sets() if is_joining or self._has_changes else None,
             hanging=self.hanging,
             paused=self.paused,
+            failing=self.failing,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:

@@ -5,8 +5,10 @@ import copy
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, TooManyDeadLetters
+from ringlog.client.consumer.handlers.call_ends import CallEnds
 from ringlog.client.errors import GroupSettingsDiffer
 from ringlog.client.group.acks.in_flight_blocks import PartitionDeliveries
+from ringlog.client.group.failures.delays import KnownOffsets
 from tests.features.failures.test_long_outages import outcome
 from tests.features.failures.test_scenarios import Declined, always
 from tests.features.failures.variants import BOTH_FORMS
@@ -75,17 +77,17 @@ def test_a_backoff_that_the_program_has_set_holds():
     assert outcome(scenario, "async run").ended_s > 20 * 2.2
 
 
-def test_a_retry_that_succeeds_brings_the_backoff_back():
+def test_a_record_that_waiting_cures_brings_the_backoff_back():
     times_s = []
 
     def error(number, now_s):
-        if number == 13:
+        if number == 11:
             times_s.append(now_s)
         calls.append(number)
-        return None if number == 12 and calls.count(12) > 1 else ValueError()
+        return None if number == 10 and calls.count(10) > 1 else ValueError()
 
     calls = []
-    outcome(Scenario(14, error, keys=1), "async run")
+    outcome(Scenario(12, error, keys=1), "async run")
     assert times_s[-1] - times_s[0] > 2.5
 
 
@@ -172,7 +174,10 @@ def test_run_repeats_a_futile_call_itself(broker, forwards):
     assert len(in_place) > len(bad) // 2
 
 
-def test_no_retry_in_place_overtakes_a_record_whose_send_has_failed(broker):
+def test_no_retry_in_place_overtakes_a_record_whose_send_has_failed(broker, monkeypatch):
+    # The failed send must be retried, and the records must count as a backlog.
+    monkeypatch.setattr(CallEnds, "spares_retry", lambda *_: False)
+    monkeypatch.setattr(KnownOffsets, "age_ms", lambda *_: 60_000)
     send(broker, [b"%d" % number for number in range(10)])
     older, newer = 11, 12
     calls = []

@@ -12,8 +12,16 @@ import pydantic
 import pytest
 import redis
 
-from ringlog.client import Admin, AsyncConsumer, BatchProducer, RejectRecord, RetryLater
+from ringlog.client import (
+    Admin,
+    AsyncConsumer,
+    BatchProducer,
+    RejectRecord,
+    RetryLater,
+    TooManyDeadLetters,
+)
 from ringlog.client.group.failures.causes import Cause, cause_of
+from ringlog.client.group.failures.policy import LAST_CHANCES
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.features.failures.test_pause_after_failures import running
 from tests.fixtures.clients import consumer_of, make_topic
@@ -89,7 +97,8 @@ def test_bad_jobs_get_exactly_their_attempts(broker, error, count):
         calls.append(record)
         raise error
 
-    work_off(broker, [b"bad"] * count, handle, PAUSING | {"max_pause_ms": 500})
+    with pytest.raises(TooManyDeadLetters):
+        work_off(broker, [b"bad"] * count, handle, PAUSING | {"max_pause_ms": 500})
     assert (len(calls), len(dead_letters(broker))) == (2 * count, count)
 
 
@@ -116,7 +125,8 @@ def test_with_one_attempt_no_call_is_repeated(broker, caplog, error):
         calls.append(record.offset)
         raise error
 
-    work_off(broker, [b"payout"] * 5, handle, PAUSING | {"max_attempts": 1})
+    with pytest.raises(TooManyDeadLetters):
+        work_off(broker, [b"payout"] * 5, handle, PAUSING | {"max_attempts": 1})
     assert calls == list(range(5))
     assert len(dead_letters(broker)) == 5
     assert "has paused" in caplog.text
@@ -132,7 +142,7 @@ def test_dead_hosts_among_good_ones_get_their_attempts_and_pause_nothing(broker,
 
     settings = PAUSING | {"max_attempts": 3, "retry_backoff_ms": 500, "retry_backoff_max_ms": 500}
     work_off(broker, [b"gone", b"good"] * 10, handle, settings)
-    assert (len(failures), len(dead_letters(broker))) == (30, 10)
+    assert (len(failures), len(dead_letters(broker))) == (10 * (3 + LAST_CHANCES), 10)
     assert "has paused" not in caplog.text
 
 
@@ -236,7 +246,8 @@ def test_dead_letter_names_every_invalid_field(broker, library):
     else:
         kind = make_dataclass("Order", fields.items())
     settings = GROUP | {"value_type": kind, "deserialization_errors": "dead-letter"}
-    work_off(broker, [b'{"lines": [{"count": "x", "price": "y"}]}'], print, settings)
+    with pytest.raises(TooManyDeadLetters):
+        work_off(broker, [b'{"lines": [{"count": "x", "price": "y"}]}'], print, settings)
     (letter,) = dead_letters(broker)
     assert "invalid lines.0.count, lines.0.price, required_field_0_" in letter.reason
     assert all(name in letter.traceback for name in fields)

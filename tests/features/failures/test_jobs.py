@@ -38,7 +38,7 @@ def dead_letters(broker):
 def test_an_outage_that_outlasts_the_limit_leaves_the_records(broker, form):
     make_topic(broker.address, TOPIC, 40)
     with member(broker.address, max_pause_ms=300) as consumer:
-        with pytest.raises(EndNotReached, match=r"outlasted max_pause_ms.*database is down"):
+        with pytest.raises(EndNotReached, match=r"as long as a job waits.*database is down"):
             run(consumer, form, lambda _: ConnectionError("the database is down"))
         assert not consumer.reached_end
         stored = set()
@@ -61,7 +61,7 @@ def test_a_job_whose_records_mostly_fail_raises_with_the_counts(broker, form, er
 
 @pytest.mark.parametrize(
     "errors",
-    [[ValueError] * 9, [ValueError, None] * 10, [RejectRecord] * 20],
+    [[ValueError] * 9 + [None], [ValueError, None] * 10, [RejectRecord] * 20],
     ids=["few", "half", "rejected"],
 )
 def test_other_dead_letters_fail_no_job(broker, errors):
@@ -69,6 +69,16 @@ def test_other_dead_letters_fail_no_job(broker, errors):
     with member(broker.address, max_attempts=1) as consumer:
         run(consumer, "run", errors.__getitem__)
     assert dead_letters(broker) == len(list(filter(None, errors)))
+
+
+@BOTH_FORMS
+def test_a_job_in_which_nothing_succeeds_fails_however_small_it_is(broker, form):
+    make_topic(broker.address, TOPIC, 1)
+    with (
+        member(broker.address, max_attempts=1) as consumer,
+        pytest.raises(TooManyDeadLetters, match="1 of 1 records"),
+    ):
+        run(consumer, form, lambda _: NameError())
 
 
 def test_values_that_cannot_be_deserialized_count(broker):

@@ -131,12 +131,12 @@ TABLE = {
     "dead webhooks": Row(
         Scenario(80, always(HOOKS, refused), names_records=True),
         dead=HOOKS,
-        tries=4,
+        tries=7,
         stored_within_s=1,
         at_least_s=280,
         may_pause=NEVER,
-        calls=(92, 5),
-        seconds=295,
+        calls=(104, 8),
+        seconds=310,
     ),
     "dead webhooks, found by splitting": Row(
         Scenario(80, always(HOOKS, refused), keys=20, settings={"max_pause_ms": 20_000}),

@@ -95,10 +95,10 @@ def test_postgresql_errors_are_judged_by_their_sqlstate(state, cause):
 @pytest.mark.parametrize(
     ("settings", "times_s"),
     [
-        ({}, [0, 5, 45, 285]),
-        ({"retry_backoff_ms": 50}, [0, 0.5, 4.5, 28.5]),
+        ({}, [0, 5, 45, 285, 290, 295, 300]),
+        ({"retry_backoff_ms": 50}, [0, 0.5, 4.5, 28.5, 29, 29.5, 30]),
         ({"max_pause_ms": 57_000}, [0, 1, 9, 57]),
-        ({"retry_backoff_max_ms": 6_000}, [0, 5, 11, 17]),
+        ({"retry_backoff_max_ms": 6_000}, [0, 5, 11, 17, 22, 27, 32]),
     ],
 )
 def test_times_of_slow_retries(settings, times_s):
@@ -140,7 +140,7 @@ def test_a_failure_just_before_close_still_uses_its_attempt():
 
         def handle(record):
             seen.put_nowait(record.attempt)
-            raise ConnectionError
+            raise RuntimeError
 
         settings = {"bootstrap_servers": "127.0.0.1:1", "group_id": GROUP, "pause_on": []}
         async with AsyncConsumer(TOPIC, **settings) as consumer:
@@ -158,8 +158,8 @@ def test_a_failure_just_before_close_still_uses_its_attempt():
     ("statuses", "cause"),
     [
         ((400, 409, 422), Cause.INVALID_REQUEST),
-        ((429, 502, 503, 504), Cause.UNREACHABLE),
-        ((401, 403, 404, 500), Cause.UNKNOWN),
+        ((401, 408, 429, 502, 503, 504, 520, 529), Cause.UNREACHABLE),
+        ((403, 404, 500, 530), Cause.UNKNOWN),
     ],
 )
 def test_http_statuses(statuses, cause):
@@ -167,6 +167,14 @@ def test_http_statuses(statuses, cause):
         with pytest.raises(httpx.HTTPStatusError) as raised:
             httpx.Response(status, request=httpx.Request("GET", "/")).raise_for_status()
         assert cause_of(raised.value, ()) is cause_of(http(status)(), ()) is cause
+
+
+def test_a_statement_with_too_many_parameters_is_no_outage():
+    for error in (
+        asyncpg.InterfaceError("the number of query arguments cannot exceed 32767"),
+        psycopg.OperationalError("number of parameters must be between 0 and 65535"),
+    ):
+        assert cause_of(sqlalchemy.exc.InterfaceError("", (), error), ()) is Cause.BAD_DATA
 
 
 def test_a_named_connection_error_covers_those_of_libraries_but_no_timeout():

@@ -173,13 +173,15 @@ class World:
             await asyncio.sleep(0.5 if self.now_s < 10 else 1 if self.now_s < 60 else 5)
             if len(self.stored) + len(self.failures) < scenario.count:
                 continue
-            letters = [
-                one
-                for at in range(scenario.partitions)
-                for one in records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", at)
-            ]
-            self.dead = sorted(json.loads(one.value)["number"] for one in letters)
+            self.dead = sorted(json.loads(one.value)["number"] for one in self.dead_letters())
         self.ended_s = self.now_s
+
+    def dead_letters(self):
+        return [
+            one
+            for at in range(self.scenario.partitions)
+            for one in records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", at)
+        ]
 
     def _send(self, numbers):
         partitions = self.scenario.partitions

@@ -2,6 +2,7 @@
 
 import signal
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 
 import pytest
@@ -54,8 +55,23 @@ def store(number: int):
             time.sleep(0.01)
         note("events", "finished")
     elif connection.get() != server():
-        raise ConnectionError("the connection is closed")
+        raise BrokenPipeError("the connection is closed")
     note("done", number)
+
+def call_api(number: int):
+    if server() != "first":
+        note("events", "failed")
+        raise ConnectionRefusedError
+    note("done", number)
+
+def store_after_failures(number: int):
+    note("events", "called")
+    if (HERE / "events").read_text().count("called") < 6:
+        raise BrokenPipeError
+
+def misspelled(number: int):
+    if number < 100:
+        prise
 
 async def store_async(number: int): store(number)
 def store_all(numbers: list[int]): [store(one) for one in numbers]
@@ -72,6 +88,13 @@ def send(shop, *numbers):
     with BatchProducer(shop.address, value_serializer="json") as producer:
         for number in numbers:
             producer.send(shop.name, number)
+
+
+def page(port, path):
+    with closing(HTTPConnection("127.0.0.1", port)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
 
 
 @pytest.fixture
@@ -107,6 +130,31 @@ def test_a_paused_worker_replaces_its_dead_connection(database, words):
     assert database.dead_letters() == 0
 
 
+def test_an_error_of_a_new_connection_reopens_nothing(database):
+    set_server(database, "second")
+    with database.worker("call_api", "--lifespan", "shop:connect", *REOPENS):
+        until(lambda: database.lines("events").count("failed") >= 6)
+        assert database.lines("events").count("opened") == 1
+
+
+def test_a_job_never_reopens_its_lifespan(database):
+    options = ("--lifespan", "shop:connect", "--until-end", *REOPENS)
+    with database.worker("store_after_failures", *options) as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert database.lines("events") == ["opened", *["called"] * 6, "closed"]
+
+
+def test_a_worker_that_has_only_made_dead_letters_is_not_ready(database):
+    options = ("--max-attempts", "1", "--metrics-listen", "127.0.0.1:0")
+    with database.worker("misspelled", *options) as process:
+        get = partial(page, int(logged(process, r":(\d+)/metrics")[1]))
+        send(database, *range(1, 10))
+        until(lambda: get("/readyz")[1].startswith("failing"))
+        assert (get("/readyz")[0], get("/healthz")[0]) == (503, 200)
+        send(database, 100)
+        until(lambda: get("/readyz") == (200, "ok\n"))
+
+
 def test_no_record_is_blamed_for_a_lifespan_that_cannot_open(database):
     options = ("--lifespan", "shop:connect_strictly", "--max-attempts", "2")
     with database.worker("store", *options, *REOPENS):
@@ -130,14 +178,7 @@ def test_the_health_check_names_a_long_pause_and_still_passes(database):
         "127.0.0.1:0",
     )
     with database.worker("store", *options, "--retry-backoff", "0.06") as process:
-        port = int(logged(process, r":(\d+)/metrics")[1])
-
-        def get(path):
-            with closing(HTTPConnection("127.0.0.1", port)) as connection:
-                connection.request("GET", path)
-                response = connection.getresponse()
-                return response.status, response.read().decode()
-
+        get = partial(page, int(logged(process, r":(\d+)/metrics")[1]))
         until(lambda: database.lines("done"))
         assert get("/healthz") == (200, "ok\n")
         set_server(database, "second")

@@ -65,6 +65,14 @@ class _WorkerListener(MetricsListener):
     def __init__(self, worker: Worker, endpoint: Endpoint) -> None:
         self._worker = worker  # first, because the base class starts to serve
         super().__init__(endpoint, lambda call: call(), self._worker_state)
+        self.obstacle = self._failing
+
+    def _failing(self) -> str:
+        """Stop the rollout of a bad release. The error is left out, as in `page`."""
+        consumer = self._worker.consumer
+        if consumer and consumer._has_only_failed:  # noqa: SLF001 not for applications
+            return "failing: records become dead letters, and no call has succeeded"
+        return ""
 
     def _worker_state(self) -> str:
         if self._worker.watchdog.problem:
@@ -88,7 +96,7 @@ class _WorkerListener(MetricsListener):
 
 @contextmanager
 def serving_metrics(worker: Worker, endpoint: Endpoint) -> Iterator[None]:
-    """Serve `/metrics`, `/healthz` and `/readyz`. A worker is ready once it has joined."""
+    """Serve `/metrics`, `/healthz` and `/readyz`. A worker becomes ready when it has joined."""
     listener = _WorkerListener(worker, endpoint)
     with closing(listener):
         listener.export(_WorkerCollector(worker))

@@ -3,7 +3,7 @@
 A closed connection raises the same errors as a server that is down, so probes that reuse it never
 succeed. The failure policy knows nothing of this module. It sees only calls that succeed or fail.
 
-- The lifespan is reopened only after a call has failed with an error that may mean an outage.
+- The lifespan is reopened only after an error that may come from a connection that it holds.
 - A lifespan that is slow to open, as when it loads a model, is reopened less often.
 - It is closed and opened on the main thread or task, which opened it first. A call asks for that,
   and waits.
@@ -27,6 +27,7 @@ from ringlog.client import AsyncConsumer, Consumer
 from ringlog.client.group.failures.causes import OUTAGES, Cause, ErrorClasses, cause_of
 from ringlog.client.runtime.handler_context import CallerContext, Values
 from ringlog.client.runtime.log_throttle import LogThrottle
+from ringlog.tools.cli.worker.held_connections import is_from_held_connection
 from ringlog.tools.cli.worker.lifespan import AsyncOpenLifespan, OpenLifespan
 from ringlog.tools.cli.worker.log_format import log_to_stderr
 from ringlog.tools.cli.worker.unfinished import Handler
@@ -154,7 +155,7 @@ class Reopener:
 
     @contextmanager
     def _calling(self) -> Iterator[None]:
-        cause = None
+        has_failed = may_be_dead = False
         try:
             if self._values and _known_values.get() is not self._values:
                 _known_values.set(self._values)
@@ -162,14 +163,16 @@ class Reopener:
                     variable.set(value)
             yield
         except Exception as error:
-            cause = cause_of(error, self._pause_on)
+            has_failed = True
+            may_be_outage = cause_of(error, self._pause_on) in {*OUTAGES, Cause.UNKNOWN}
+            may_be_dead = may_be_outage and is_from_held_connection(error)
             raise
         finally:
             with self._lock:
                 self._running -= 1
-                if cause is None:
+                if not has_failed:
                     self._failed_s = None
-                elif self._failed_s is None and cause in {*OUTAGES, Cause.UNKNOWN}:
+                elif self._failed_s is None and may_be_dead:
                     self._failed_s = time.monotonic()
 
     # -- Called by the main thread or task ---------------------------------------------------

@@ -51,6 +51,7 @@ class World(AgentWorld):
             member=SimpleNamespace(is_accepted=lambda _topics: True),
             needs_wakeup=False,
             waiters=0,
+            partitions={},
             has_events=True,
             is_idle=False,
             in_flight=InFlightRecords(),

@@ -61,7 +61,7 @@ def test_handler_exceptions_are_logged_with_a_traceback_and_rate_limited(
     handle_all(
         PrefetchedRecords(*map(record, range(20))), RecordingConsumer(), lambda one: one.offset / 0
     )
-    assert caplog.text.count("one.offset / 0") == 5
+    assert caplog.text.count("one.offset / 0") == 1
     assert "t-0: the handler raised an exception at offset 0, attempt 1" in caplog.text
 
 

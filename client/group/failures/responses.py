@@ -1,0 +1,77 @@
+"""Read the response of an HTTP or gRPC server from a client library's exception.
+
+No library is imported. The attributes may be the application's own properties, so any error in
+reading them means that there is no response.
+"""
+
+import re
+from contextlib import suppress
+from typing import Any
+
+from ringlog.client.network.engine import wall_ms
+
+_STATUSES = range(100, 600)
+_HAVE_CODES = {"google", "tornado"}
+"""The packages whose integer `code` is a status. In other errors, it can be any number."""
+_GRPC_STATUSES = {
+    "UNAVAILABLE": 503,
+    "DEADLINE_EXCEEDED": 504,
+    "RESOURCE_EXHAUSTED": 429,
+    "UNAUTHENTICATED": 401,
+    "INVALID_ARGUMENT": 400,
+}
+"""The usual HTTP statuses for gRPC's codes."""
+_AWS_STATUSES = {
+    **dict.fromkeys(("ExpiredToken", "ExpiredTokenException", "InvalidAccessKeyId"), 401),
+    **dict.fromkeys(("RequestTimeout", "RequestTimeoutException"), 408),
+    **dict.fromkeys(("ProvisionedThroughputExceededException", "RequestLimitExceeded"), 429),
+}
+"""AWS sends these errors with the status 400 or 403, like those that are named "Throttling"."""
+_RETRIES_USED = re.compile(r"too many (\d{3}) error responses")
+"""urllib3's `Retry` keeps the last status only in this message."""
+
+
+def status_of(error: BaseException) -> int:
+    """Return the HTTP status behind an exception, or 0."""
+    packages = {str(kind.__module__).partition(".")[0] for kind in type(error).__mro__}
+    with suppress(Exception):
+        if "grpc" in packages:
+            return _grpc_status(error)
+        if "botocore" in packages:
+            return _aws_status(error)
+        if "urllib3" in packages and (found := _RETRIES_USED.search(str(error))):
+            return int(found[1])
+        for owner in (error, getattr(error, "response", None)):
+            for name in ("status_code", "status", "http_status"):
+                if isinstance(status := getattr(owner, name, None), int):
+                    return status
+        if packages & _HAVE_CODES and (code := getattr(error, "code", 0)) in _STATUSES:
+            return int(code)
+    return 0
+
+
+def _grpc_status(error: Any) -> int:  # noqa: ANN401 a class of a library that is not imported
+    if "larger than max" in (error.details() or ""):  # RESOURCE_EXHAUSTED, but no wait cures it
+        return 400
+    return _GRPC_STATUSES.get(error.code().name, 0)
+
+
+def _aws_status(error: Any) -> int:  # noqa: ANN401 as above
+    code = error.response.get("Error", {}).get("Code", "")
+    if "Throttl" in code:
+        return 429
+    return _AWS_STATUSES.get(code) or int(error.response["ResponseMetadata"]["HTTPStatusCode"])
+
+
+def retry_after_ms(error: object) -> int:
+    """Return the wait that a valid `Retry-After` header asks for, or 0."""
+    from email.utils import mktime_tz, parsedate_tz  # slow to import
+
+    with suppress(Exception):
+        for owner in (error, getattr(error, "response", None)):
+            headers = getattr(owner, "headers", None) or {}
+            if value := headers.get("Retry-After") or headers.get("retry-after"):
+                date = parsedate_tz(str(value))
+                seconds = float(value) if date is None else mktime_tz(date) - wall_ms() / 1000
+                return max(0, round(seconds * 1000))
+    return 0
