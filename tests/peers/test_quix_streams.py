@@ -11,11 +11,10 @@ from ringlog.client import Admin, BatchProducer, Consumer
 from tests.features.kafka.wire import KafkaBroker
 from tests.features.queue.queues import install
 from tests.features.transactions.raw import values
+from tests.fixtures.software import QUIX_STREAMS
 from tests.fixtures.waiting import until
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
-
-QUIX_STREAMS = "quixstreams==3.28.1"
 
 JOB = """
 import json, sys

@@ -2,14 +2,16 @@
 
 import pytest
 
+from tests.features.queue.queues import install
 from tests.fixtures.paths import ROOT
+from tests.fixtures.software import QUIX_STREAMS
 from tests.repo.manual import outputs
 from tests.repo.manual.reader import Reader
 from tests.repo.manual.steps import Run, steps_of
 
 # These need a database or a Django project. The tests of frameworks and the outbox run them.
 TESTED_ELSEWHERE = {"django", "flask", "outbox"}
-NEED_PEERS = {"guides/services"}  # FastAPI
+NEED_PEERS = {"guides/services", "guides/windows-and-joins"}  # FastAPI and Quix Streams
 PAGES = {
     f"{path.parent.name}/{path.stem}": path
     for pattern in ("docs/tutorial.md", "docs/guides/*.md", "docs/operations/*.md")
@@ -28,7 +30,9 @@ def follow(page, folder, **variables):
     "name",
     [pytest.param(one, marks=[pytest.mark.peers] if one in NEED_PEERS else []) for one in PAGES],
 )
-def test_page(name, tmp_path):
+def test_page(name, tmp_path, monkeypatch):
+    if name == "guides/windows-and-joins":
+        install(QUIX_STREAMS, "quixstreams", monkeypatch)
     follow(PAGES[name].read_text(), tmp_path)
 
 
