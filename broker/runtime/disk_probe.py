@@ -5,14 +5,15 @@ jobs, such as calls to ZooKeeper, and blame the disk for them.
 """
 
 import threading
-import time
 from collections.abc import Callable
+
+from ringlog.client.clock import monotonic
 
 PROBES_PER_TIMEOUT = 20
 STANDALONE_PROBES_PER_TIMEOUT = 2
 """No failover waits for a standalone broker's probe, and it often idles on a laptop."""
 
-_clock_s = time.monotonic  # noqa: TID251  this module times real I/O
+_clock_s = monotonic  # this module times real I/O
 
 
 class DiskWait:

@@ -81,7 +81,7 @@ def worker_settings(given):
             others[name] = value
         else:
             flags.append(f"{flag}={value / 1000 if name.endswith('_ms') else value}")
-    settings = command._worker(command.command.make_context("worker", flags).params).settings
+    settings = command.build_worker(command.command.make_context("worker", flags).params).settings
     return settings | others
 
 

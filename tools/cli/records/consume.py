@@ -87,7 +87,7 @@ class _Range:
     include_redriven: bool
     require_complete: bool | None
 
-    def check(self, topics: Sequence[str], group_id: str | None) -> None:
+    def check(self, topics: Sequence[str], group_id: str | None, *, peek: bool) -> None:
         """Raise InvalidArgument if the options contradict each other."""
         if self.offset is not None and not self.partition:
             raise InvalidArgument(
@@ -105,6 +105,11 @@ class _Range:
                     "partitions and keeps their offsets",
                     hint="omit one of the two options; `ringlog group reset` moves a group",
                 )
+        if self.keys and group_id is not None and not peek:
+            raise InvalidArgument(
+                "with --key, the group would acknowledge the other records without printing them",
+                hint="add --peek, or omit --group",
+            )
         if self.require_complete and self.since is None:
             raise InvalidArgument("--require-complete needs --since", hint="add that option")
         _reject_together(include_redriven=self.include_redriven, group=group_id)
@@ -283,13 +288,8 @@ def command(  # noqa: PLR0913  one parameter per option
     Example: ringlog consume orders --until-end > orders.log
     """
     topics, span = list(dict.fromkeys([topic, *more_topics])), _Range(**bounds)
-    span.check(topics, group_id)
+    span.check(topics, group_id, peek=peek)
     _reject_together(peek=peek, from_beginning=span.from_beginning)
-    if span.keys and group_id is not None and not peek:
-        raise InvalidArgument(
-            "with --key, the group would acknowledge the other records without printing them",
-            hint="add --peek, or omit --group",
-        )
     check_output(group_id, ack=ack, peek=peek)
     write = _writer(form, template, delimiter, key_separator if print_key else None)
     write = _extended(write, form, null_marker, schema_registry)

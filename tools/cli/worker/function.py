@@ -145,13 +145,14 @@ def _envelopes(records: list[Record]) -> list[Envelope]:
     return envelopes
 
 
-def load(target: str, *, has_output: bool = False) -> Function:
-    """Import `module:function`, looking in the current directory first.
+def load(target: str | Callable[[Any], object], *, has_output: bool = False) -> Function:
+    """Import `module:function`, looking in the current directory first, or take the function.
 
     Raises:
         InvalidArgument: It cannot be imported, or cannot be called with one argument.
     """
-    call = import_object(target)
+    call = import_object(target) if isinstance(target, str) else target
+    target = target if isinstance(target, str) else getattr(call, "__name__", repr(call))
     if not callable(call) or inspect.isclass(call):
         raise InvalidArgument(f"{target} is not a function", hint=_EXAMPLE)
     inner = inspect.unwrap(call)

@@ -25,9 +25,9 @@ _SQLITE_THREAD_ARGUMENT = 4
 _HINT = "define a function without parameters that opens the resources, yields, and closes them"
 
 
-def load_lifespan(target: str) -> Lifespan:
-    """Import `module:function`. A generator function needs no decorator."""
-    function: Any = import_object(target)
+def load_lifespan(target: str | Lifespan) -> Lifespan:
+    """Import `module:function`, or take the function. A generator function needs no decorator."""
+    function: Any = import_object(target) if isinstance(target, str) else target
     try:
         inspect.signature(function).bind()
     except (TypeError, ValueError) as error:
