@@ -32,6 +32,7 @@ from ringlog.client.errors import (
     StaleTopic,
     UnknownPartition,
 )
+from ringlog.client.group.acks.pending_outputs import UNSTORED_HINT
 from ringlog.client.group.failures.pause import FAILING_HINT, PAUSE_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
@@ -183,6 +184,7 @@ def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
     members, hanging = group.membership.members, heartbeats.reconciler.hanging
     reports = (
         sorted((one, row.why, row.hint) for one, row in hanging.items())
+        or sorted((one, why, UNSTORED_HINT) for one, why in heartbeats.unstored.items())
         or sorted((one, why, PAUSE_HINT) for one, why in heartbeats.paused.items())
         or sorted((one, why, FAILING_HINT) for one, why in heartbeats.failing.items())
     )

@@ -214,6 +214,8 @@ class GroupHeartbeatRequest(Message):
     """Names the partitions in which other keys cannot pass a busy one, while there are any."""
     failing: str = ""
     """Names the error of a row of dead letters, until a call succeeds."""
+    unstored: str = ""
+    """Why the member's outputs have not been committed for some seconds."""
 
 
 class GroupHeartbeatResponse(Message):

@@ -6,6 +6,8 @@ from ringlog.client.group.acks.in_flight_blocks import Block
 from ringlog.client.group.redelivery.aborted_transactions import Place
 from ringlog.client.health import Health
 
+UNSTORED_HINT = "the member keeps trying, and uses no attempts; see ringlog doctor"
+
 Row = tuple[Any, ...]
 """The arguments of a producer's `send`."""
 Call = tuple[Block, int, tuple[Row, ...], tuple[Place, ...]]

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from ringlog.client import Consumer, EndNotReached
+from ringlog.client import Consumer, EndNotReached, RinglogError
 from ringlog.client.outputs import queue, writer
 from ringlog.testing import LocalBroker
 from tests.fixtures.waiting import until
@@ -25,6 +25,34 @@ def test_full_disk_is_not_called_a_timeout(tmp_path, monkeypatch):
         pytest.raises(EndNotReached, match=r"no output could be stored.*disk"),
     ):
         consumer.run(lambda record: record.value, output="invoices", until_end=True)
+
+
+def test_health_and_the_group_name_the_cause(pipeline, monkeypatch):
+    """The group's coordinator has no such fault, so it knows only what the member reports."""
+    monkeypatch.setattr(queue, "SLOW_MS", 100)
+    failure = queue.Failure(queue.Obstacle.OUTAGE, RinglogError("the output's disk is full"))
+    failures = [failure]
+    write = writer.OutputWriter._write
+    monkeypatch.setattr(
+        writer.OutputWriter, "_write", lambda *given: failure if failures else write(*given)
+    )
+    pipeline.fill(1)
+    consumer = pipeline.consumer()
+    options = {"until_end": True, "output": pipeline.sink}
+    thread = threading.Thread(target=consumer.run, args=[lambda one: one.value], kwargs=options)
+    thread.start()
+
+    def described():
+        return pipeline.admin.describe_group(pipeline.name)
+
+    try:
+        until(lambda: "disk is full" in consumer.health().why, consumer.health)
+        until(lambda: "disk is full" in described().why, described)
+        assert described().health == "waiting"
+    finally:
+        failures.clear()
+        thread.join()
+    until(lambda: described().health == "ok", described)
 
 
 def test_no_call_starts_while_a_commit_is_late(pipeline, monkeypatch):
