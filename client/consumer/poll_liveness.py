@@ -164,9 +164,9 @@ class PollLiveness:
         nack. But a batch that hangs is reported as a crash, so that the group finds the cause.
         """
         core = self._core
-        jobs = self._prefetched.in_progress
-        in_progress = [record for job in jobs for record in job.records]
-        late_ms = (core.in_flight.late_ms(record) for job in jobs for record in job.batch)
+        items = self._prefetched.in_progress
+        in_progress = [record for item in items for record in item.records]
+        late_ms = (core.in_flight.late_ms(record) for item in items for record in item.batch)
         if any(when <= monotonic_ms() for when in filter(None, late_ms)):
             core.member.fail()
         _warn_of_unfinished([one for one in in_progress if core.in_flight.late_ms(one) is not None])

@@ -64,13 +64,13 @@ class TransactionInput:
         check_record("ack", record)
         with group.changed:
             group.core.in_flight.timeouts.skip_warning()
-            held = group.core.in_flight.hold(record, monotonic_ms() + self._most_ms)
-        if held is None:
+            claimed = group.core.in_flight.claim(record, monotonic_ms() + self._most_ms)
+        if claimed is None:
             raise _not_in_flight(TopicPartition(record.topic, record.partition), record.offset)
         self._known.add(group)
-        offsets = self.acked.setdefault(group, {}).setdefault(held, {})
+        offsets = self.acked.setdefault(group, {}).setdefault(claimed, {})
         offsets.setdefault(record.offset, sends)
-        self._last = consumer, held, offsets
+        self._last = consumer, claimed, offsets
 
     def _group_of(self, consumer: object) -> Group:
         if not isinstance(consumer, ConsumerCore):
@@ -116,7 +116,7 @@ class TransactionInput:
             in_flight = group.core.in_flight
             with group.changed:
                 for block, offsets in blocks.items():
-                    in_flight.commit_held(block, offsets, monotonic_ms())
+                    in_flight.commit_claimed(block, offsets, monotonic_ms())
                 is_urgent = in_flight.is_urgent
             if is_urgent:
                 group.wake()
@@ -135,7 +135,7 @@ class TransactionInput:
         for group in all_groups():
             with group.changed:
                 for block in self.acked.get(group, ()):
-                    group.core.in_flight.release_held(block, monotonic_ms())
+                    group.core.in_flight.release_claimed(block, monotonic_ms())
                 if turn is None or turn.core is not group.core:
                     received[group] = self._received(group, runner)
         count = sum(map(len, received.values()))

@@ -181,7 +181,7 @@ class OutputQueue:
     def on_committed(self, work: Work, now_ms: int) -> None:
         """Finish the records of the transaction."""
         for block, offsets in work.acks.items():
-            self._core.in_flight.commit_held(block, offsets, now_ms)
+            self._core.in_flight.commit_claimed(block, offsets, now_ms)
         self._core.in_flight.request_step(sends_acks=True)  # records may wait for these
         del self._taken[: self._count]
         self._most = min(MAX_CALLS, 2 * self._most)
@@ -265,11 +265,11 @@ class OutputQueue:
 
     def _deliver_again(self, places: Iterable[Place]) -> None:
         records = _records_at(self._open(places))
-        self._core.hold(records, self._core.backlog.prefetched)
+        self._core.requeue(records)
 
     def _running(self) -> list[Place]:
         core = self._core
-        records = (one for job in core.backlog.prefetched.in_progress for one in job.records)
+        records = (one for item in core.backlog.prefetched.in_progress for one in item.records)
         found = filter(None, map(core.in_flight.find_open, records))
         return [(block, block.base + index) for block, index in found]
 

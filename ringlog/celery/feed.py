@@ -139,7 +139,7 @@ class Feed(SharedConsumer):
 
     def _flush_acks(self) -> Operation[None]:
         """Unlike `commit`, leave the other delivered records open."""
-        self._membership.apply_deferred_acks()
+        self._membership.apply_queued_acks()
         now_ms = monotonic_ms()
         with self._changed:
             if wanted := self._core.flush(now_ms):

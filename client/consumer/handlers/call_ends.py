@@ -30,7 +30,7 @@ class CallEnds:
         self.strays_before = [self._call.strays_before]
         """That of the call, for the worker's loop. It is `COUNT` until there is a stray send."""
         self._failures = self._held.failures
-        """The count of `HeldAcks` when the job was taken, or its last call ended."""
+        """The count of `HeldAcks` when the item was taken, or its last call ended."""
         assert self._call.sent is not None
         self.first_sends = self._call.sent
         """Not empty from this worker's first send on."""
@@ -40,7 +40,7 @@ class CallEnds:
     def on_job_taken(self) -> None:
         """Forget the failures so far, or a retry would seem to have overtaken itself.
 
-        Hold the consumer's lock, so that no failure comes between taking the job and this call.
+        Hold the consumer's lock, so that no failure comes between taking the item and this call.
         """
         self._failures = self._held.failures
         self._forget_strays()

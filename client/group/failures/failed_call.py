@@ -27,7 +27,7 @@ class Source(enum.Enum):
 
     @property
     def is_answered_at_once(self) -> bool:
-        """Whether the coordinator must hear of the failure, so that it is not deferred or held."""
+        """Whether the coordinator must hear of the failure, before any other call."""
         return self in {Source.NACK, Source.SEND}
 
 
