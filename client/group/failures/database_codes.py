@@ -66,7 +66,8 @@ def meaning_of(error: BaseException) -> Meaning | None:
             if isinstance(number, int) and number > 0:
                 return _MYSQL_NUMBERS.get(number, Meaning.OTHER)
         elif "sqlite3" in packages:
-            return _SQLITE_CODES.get(error.sqlite_errorcode & 0xFF, Meaning.OTHER)  # type: ignore[attr-defined]
+            code: int = getattr(error, "sqlite_errorcode", 0)
+            return _SQLITE_CODES.get(code & 0xFF, Meaning.OTHER)
         elif state := _sqlstate(error, packages):
             return _SQLSTATES.get(state) or _SQLSTATES.get(state[:2], Meaning.OTHER)
         elif packages & _POSTGRES_DRIVERS and _has_too_many_parameters(error):
