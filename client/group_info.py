@@ -5,6 +5,7 @@ dead-lettered. Unknown values are reported as -1, None or an empty string.
 """
 
 import re
+from datetime import UTC, datetime
 from typing import Self
 
 import msgspec
@@ -23,6 +24,22 @@ REDRIVE_SUFFIX = ".redrive"
 """Ends the id of the group that tracks which dead letters of another group were redriven."""
 
 NO_END_HINT = "the group resumes when the partition's leader responds; check ringlog cluster status"
+
+
+class GroupPause(msgspec.Struct, frozen=True):
+    """An operator's pause of a group."""
+
+    since_ms: int
+    """When it began, as Unix time in milliseconds."""
+    user: str
+    """The authenticated user or, without keys, the login name on the operator's machine."""
+    reason: str
+    """The operator's text."""
+
+    def __str__(self) -> str:
+        since = datetime.fromtimestamp(self.since_ms / 1000, UTC)
+        text = f"paused since {since:%Y-%m-%d %H:%M:%S} UTC by {self.user or 'an unknown user'}"
+        return f"{text}: {self.reason}" if self.reason else text
 
 
 class GroupListing(msgspec.Struct, frozen=True):
@@ -45,6 +62,10 @@ class GroupListing(msgspec.Struct, frozen=True):
 
     It is empty if the group has had no member on this cluster.
     """
+    pause: GroupPause | None = None
+    """Set while an operator has paused the group."""
+    outputs: tuple[str, ...] = ()
+    """The topics to which its runs with `output` have written."""
 
     @classmethod
     def of(cls, row: GroupRow) -> Self:
@@ -57,6 +78,8 @@ class GroupListing(msgspec.Struct, frozen=True):
             tuple(row.topics),
             row.is_idle,
             row.protocol,
+            GroupPause(*row.pause) if row.pause else None,
+            row.outputs,
         )
 
 
@@ -208,6 +231,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """Where Kafka's share consumers start: `earliest` or `latest`. Empty if it does not apply."""
     catch_up_seconds: float = -1
     """When the lag will be gone, at the rate of the last half minute. -1 if it is not shrinking."""
+    pause: GroupPause | None = None
+    """Set while an operator has paused the group."""
 
     @property
     def lag(self) -> int:
@@ -263,7 +288,57 @@ class GroupInfo(msgspec.Struct, frozen=True):
             found.hint,
             share_auto_offset_reset="earliest" if found.share_from_start else default_reset,
             catch_up_seconds=found.catch_up_ms / 1000 if found.catch_up_ms >= 0 else -1,
+            pause=GroupPause(*found.pause) if found.pause else None,
         )
+
+
+class ResetMove(msgspec.Struct, frozen=True):
+    """What a reset would do in one partition."""
+
+    partition: int
+    """The partition number."""
+    committed: int
+    """The committed offset now, or -1 if the group has none."""
+    offset: int
+    """The committed offset after the reset."""
+    repeated: int
+    """The number of finished records that the handler would get again."""
+    skipped: int
+    """The number of unfinished records that it would never get."""
+    is_exact: bool
+    """False if both numbers are only upper bounds."""
+
+
+class ResetPreview(msgspec.Struct, frozen=True):
+    """What a reset would do, if the group made no more progress before it."""
+
+    partitions: tuple[ResetMove, ...]
+    """The effect on each partition that would be reset."""
+    outputs: dict[str, tuple[str, ...]]
+    """The topics that repeats would reach through runs with `output`, each with its groups.
+
+    The group's own output topics come first, and those of later stages follow.
+    """
+
+    @property
+    def offsets(self) -> dict[int, int]:
+        """The new offset of each partition. Pass this to `reset_group`."""
+        return {one.partition: one.offset for one in self.partitions}
+
+    @property
+    def repeated(self) -> int:
+        """The sum of `repeated` over all partitions."""
+        return sum(one.repeated for one in self.partitions)
+
+    @property
+    def skipped(self) -> int:
+        """The sum of `skipped` over all partitions."""
+        return sum(one.skipped for one in self.partitions)
+
+    @property
+    def is_exact(self) -> bool:
+        """False if the sums are only upper bounds."""
+        return all(one.is_exact for one in self.partitions)
 
 
 class DeadLetter(msgspec.Struct, frozen=True):
@@ -383,11 +458,14 @@ def _reset(group_id: str, topic: str, offset: str) -> str:
 
 
 def for_group(hint: str, group_id: str) -> str:
-    """Substitute the group id for the placeholder in a partition leader's hint.
+    """Substitute the group id for the placeholder in a hint, such as a partition leader's.
 
     The leader does not know which group is fetching. The matched text arrives over the wire, so it
     must not be reworded.
     """
+    hint = hint.replace(
+        "ringlog group resume GROUP", shell_command("ringlog group resume", group_id)
+    )
     return _RESET_OF_ANY_GROUP.sub(lambda found: _reset(group_id, found[1], found[2]), hint)
 
 

@@ -114,6 +114,8 @@ def list_groups(groups: Groups, heartbeats_of: HeartbeatsOf) -> ListGroupsRespon
                     sorted(group.topic_names()),
                     groups.is_idle(group_id),
                     _protocol_of(group),
+                    group.wire_pause(),
+                    group.outputs,
                 )
             )
     return ListGroupsResponse(rows)
@@ -160,6 +162,7 @@ def describe(
         health.why,
         for_group(health.hint, group_id),
         share_from_start=group.settings.share_from_start,
+        pause=group.wire_pause(),
     )
 
 
@@ -355,15 +358,18 @@ def reset(
     `copies_end_of` returns the argument `copies_end` of `Ledger.commit`.
 
     Raises:
-        GroupNotEmpty: The group has Kafka members, or has members and `force` is not set.
+        GroupNotEmpty: The group has Kafka members, or has members and neither a pause nor `force`.
+        Busy: The group is paused, but not quiet yet.
         StaleTopic: The topic was deleted or recreated.
         UnknownPartition: A partition does not exist.
         InvalidRequest: A partition is listed twice, or an offset is invalid.
     """
     if group.membership.protocol != NATIVE:
         check_empty(request.group_id, group, "be reset: Kafka clients would commit over the reset")
-    if not request.force:
-        check_empty(request.group_id, group, "be reset without force (--force)")
+    if not request.force and group.pause is None:
+        check_empty(request.group_id, group, "be reset without a pause or force (--force)")
+    elif not request.force and (busy := group.busy_with()):
+        raise Busy(f"group {request.group_id!r} is paused, but {busy}", hint="try again later")
     shape = context.topics().get(request.topic)
     if shape is None or shape.topic_uuid != request.topic_uuid:
         raise StaleTopic(

@@ -13,8 +13,9 @@ Two limits bound the groups that never return. In both, those that have been idl
   This spares groups with settings of their own. A pub/sub subscription is one, and by default it
   would start afresh at the end of its topic.
 
-A group never expires while it has pending dead letters or a transaction. A redrive group does not
-expire while its dead-letter topic exists, or the same dead letters would be redriven again.
+A group never expires while it is paused, or has pending dead letters or a transaction. A redrive
+group does not expire while its dead-letter topic exists, or the same dead letters would be redriven
+again.
 """
 
 import logging
@@ -127,9 +128,11 @@ class GroupExpiry:
 
     def _may_expire(self, group_id: str) -> bool:
         group = self._groups.outline(group_id)
-        if group is None or group.has_pending_work or not self._groups.is_idle(group_id):
+        if group is None or group.has_pending_work or group.pause:
             return False
-        return not (group_id.endswith(REDRIVE_SUFFIX) and group.topics)
+        return self._groups.is_idle(group_id) and not (
+            group_id.endswith(REDRIVE_SUFFIX) and group.topics
+        )
 
     # -- groups that retention has overtaken -----------------------------------------------
 

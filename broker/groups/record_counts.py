@@ -10,7 +10,6 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
-from ringlog.broker.groups.state.rewinds import MAX_REWINDS
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.coroutines import Pending, Task
@@ -23,6 +22,7 @@ from ringlog.client.protocol.offset_gaps import Gaps
 from ringlog.client.protocol.record_counts import (
     MAX_COUNTED_PARTITIONS,
     MAX_FINISHED_BOUNDS,
+    MAX_REWINDS,
     CountedPartition,
     CountRecordsRequest,
     CountRecordsResponse,

@@ -41,6 +41,7 @@ from ringlog.client.protocol.group_admin import (
     DescribeGroupRequest,
     ForgetTopicRequest,
     ListGroupsRequest,
+    PauseGroupRequest,
     ResetGroupRequest,
 )
 from ringlog.client.protocol.groups import (
@@ -96,6 +97,9 @@ class Coordinator(Protocol):
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
         """Reset a group's offsets in one topic."""
 
+    def pause(self, request: PauseGroupRequest, reply: Reply) -> None:
+        """Pause or resume a group."""
+
     def delete(self, request: DeleteGroupRequest, reply: Reply) -> None:
         """Delete an empty group."""
 
@@ -121,6 +125,7 @@ _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] =
     ApiKey.DESCRIBE_GROUP: lambda coordinator: coordinator.describe,
     ApiKey.ALTER_GROUP: lambda coordinator: coordinator.alter,
     ApiKey.RESET_GROUP: lambda coordinator: coordinator.reset,
+    ApiKey.PAUSE_GROUP: lambda coordinator: coordinator.pause,
     ApiKey.DELETE_GROUP: lambda coordinator: coordinator.delete,
     ApiKey.FORGET_TOPIC: lambda coordinator: coordinator.forget_topic,
 }
@@ -131,6 +136,7 @@ _FOR_ANY_ID = (
     DescribeGroupRequest,
     AlterGroupRequest,
     ResetGroupRequest,
+    PauseGroupRequest,
     DeleteGroupRequest,
     ForgetTopicRequest,
 )

@@ -95,6 +95,9 @@ METRICS = {
     # Groups
     "group_members": Definition("Members of the group.", ("group",)),
     "group_paused_members": Definition("Members that have paused after failures.", ("group",)),
+    "group_paused_since_seconds": Definition(
+        "Unix time at which an operator paused the group.", ("group", "user", "reason")
+    ),
     "group_lag_records": Definition("Records that the group has yet to finish.", _GROUP_TOPIC),
     "group_lag_seconds": Definition("Time since the oldest of them arrived.", _GROUP_TOPIC),
     "group_unacked_records": Definition("The same as `group_lag_records`.", _GROUP_TOPIC),

@@ -243,6 +243,8 @@ def _group_progress(
     """Yield the partitions that `ringlog group describe` lists, and add up their counters."""
     add("group_members", (group_id,), len(group.membership))
     add("group_paused_members", (group_id,), coordinator.count_paused(group_id))
+    if (pause := group.pause) is not None:
+        add("group_paused_since_seconds", (group_id, pause.user, pause.reason), pause.since_ms)
     topics, subscribed = coordinator.topics(), group.membership.subscribed()
     for name in {*group.first_seen, *group.topic_names()} & topics.keys():
         labels = (group_id, name)

@@ -176,7 +176,11 @@ def _visible_offsets(response: g.FetchCommittedResponse, sees: Sees, _user: str)
 
 def _visible_groups(response: ga.ListGroupsResponse, sees: Sees, _user: str) -> m.Message:
     rows = [
-        replace(row, topics=[name for name in row.topics if sees(TOPIC, name)])
+        replace(
+            row,
+            topics=[name for name in row.topics if sees(TOPIC, name)],
+            outputs=tuple(name for name in row.outputs if sees(TOPIC, name)),
+        )
         for row in response.groups
         if sees(GROUP, row.group_id)
     ]
@@ -289,6 +293,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
         [group(ALTER), _dead_letter_topic], changes=True, lesser=_new_group
     ),
     ga.ResetGroupRequest: Permission([group(READ), topic(READ)], changes=True),
+    ga.PauseGroupRequest: Permission([group(ALTER)], changes=lambda r: r.action != ga.AWAIT_QUIET),
     ga.DeleteGroupRequest: Permission([group(DELETE)], changes=True),
     ga.ForgetTopicRequest: Permission([group(DELETE)], changes=True),
     ga.RedriveRequest: Permission(

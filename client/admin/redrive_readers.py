@@ -1,4 +1,4 @@
-"""Tells an operator who else receives the copies of a redrive.
+"""Refuses a redrive that would go wrong, and says who else receives the copies.
 
 Kafka's fetch request names no group. If a broker left one-group copies out of it, their own group
 would lose them by changing to a Kafka client, and so would a tool that copies the cluster.
@@ -8,9 +8,12 @@ import logging
 from collections.abc import Callable, Iterable
 
 from ringlog._logs import contain_errors
-from ringlog.client.errors import RinglogError
+from ringlog.client.errors import InvalidArgument, RinglogError, UnknownGroup
 from ringlog.client.group_info import GroupListing
-from ringlog.client.network.operations import Steps
+from ringlog.client.network.operations import Steps, send_request
+from ringlog.client.network.requests import AtLeader
+from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
+from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.storage.records.one_group import ONE_GROUP_HEADER
 
 READERS_LOGGER = "ringlog.client.redrive"
@@ -21,6 +24,41 @@ log = contain_errors(logging.getLogger(READERS_LOGGER))
 _SKIPPING = frozenset({"native", "share"})
 """The protocols whose members never get the copies for another group."""
 _FILTER = f"skip the records whose header {ONE_GROUP_HEADER} names another group"
+
+
+def find_refusal(
+    list_groups: Callable[[], Steps[list[GroupListing]]], topic: str, group_id: str, timeout_ms: int
+) -> Steps[RinglogError | None]:
+    """Return an error if copies for this group would reach nobody, or a group of Kafka clients."""
+    route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
+    response = yield from send_request(route, DescribeGroupRequest(group_id), timeout_ms=timeout_ms)
+    found = response.body
+    has_left = isinstance(found, DescribeGroupResponse) and all(
+        row.topic != topic for row in found.partitions
+    )
+    if has_left or isinstance(response.error, UnknownGroup):
+        return UnknownGroup(
+            f"nothing was sent, because nobody would get the records: group {group_id!r} "
+            + (f"no longer reads {topic}" if has_left else "does not exist"),
+            hint=f"send them to every group that reads {topic} with --all-groups "
+            "(only_this_group=False), or discard them",
+        )
+    try:
+        groups = yield from list_groups()
+    except RinglogError:  # one coordinator's outage must not stop a repair, and a warning follows
+        return None
+    if kafka := _kafka_groups(groups, topic, group_id):
+        return InvalidArgument(
+            f"nothing was sent, because these groups of Kafka clients would get the records of "
+            f"{topic} a second time: {kafka}",
+            hint=f"have them {_FILTER}, and add --force (force=True)",
+        )
+    return None
+
+
+def _kafka_groups(groups: Iterable[GroupListing], topic: str, group_id: str) -> str:
+    readers = (one for one in groups if topic in one.topics and one.group_id != group_id)
+    return ", ".join(one.group_id for one in readers if one.protocol not in {"", *_SKIPPING})
 
 
 def reader_warnings(
@@ -89,7 +127,7 @@ def _warnings(
         names = ", ".join(one.group_id for one in others)
         return [f"other groups that read {topic} {again}: {names}"] if others else []
     unknown = ", ".join(one.group_id for one in others if not one.protocol)
-    kafka = ", ".join(one.group_id for one in others if one.protocol not in {"", *_SKIPPING})
+    kafka = _kafka_groups(others, topic, group_id)
     remedy = f"they must {_FILTER}"
     warnings = []
     if kafka:

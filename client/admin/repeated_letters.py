@@ -13,9 +13,7 @@ from msgspec import structs
 
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.record import Record, first_appearance
-
-CORRECTS = "ringlog.redrive.corrects"
-"""The header of a corrected copy, and of its copies, with a hash of the original value."""
+from ringlog.storage.records.one_group import CORRECTS
 
 
 def original_value_hash(letter: DeadLetter) -> bytes:

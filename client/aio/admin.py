@@ -163,6 +163,9 @@ class AsyncAdmin(NotCopyable):
     describe_group = _async_method(Admin.describe_group)
     # mypy objects that `**settings` could contain "self", but it still infers the right type.
     alter_group = _async_method(Admin.alter_group)  # type: ignore[arg-type]  # see above
+    pause_group = _async_method(Admin.pause_group)
+    resume_group = _async_method(Admin.resume_group)
+    preview_reset = _async_method(Admin.preview_reset)
     reset_group = _async_method(Admin.reset_group)
     delete_group = _async_method(Admin.delete_group)
 

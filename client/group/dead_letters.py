@@ -20,10 +20,17 @@ from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.record import Record
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.lazy import LazyRecords
-from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, failed_at, is_rewound, only_group
+from ringlog.storage.records.one_group import (
+    CORRECTS,
+    ONE_GROUP_EPOCH,
+    failed_at,
+    is_rewound,
+    only_group,
+)
 
 AUTO = "auto"
 VISIBILITY_CHECKS = 100
+KEPT_CORRECTION = "a rewind has repeated the record that this corrects; a redrive sends this value"
 
 
 def is_for_other_group(
@@ -38,6 +45,15 @@ def is_for_other_group(
 def is_repeat(copy: Record, rewinds: Rewinds) -> bool:
     """Return True if one of a group's rewinds covers both a one-group copy and its original."""
     return bool(rewinds) and is_rewound(copy.offset, failed_at(copy.headers), rewinds)
+
+
+def repeat_reason(copy: Record) -> str:
+    """Return why a copy for which `is_repeat` holds becomes a dead letter, or "" to skip it.
+
+    A correction must outlive a rewind. But if it were delivered, the original's new dead letter
+    would invite a second correction. As a dead letter, it is sent in the original's place, once.
+    """
+    return KEPT_CORRECTION if CORRECTS in dict(copy.headers) else ""
 
 
 def prepare_dead_letter_topic(

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import threading
 from itertools import starmap
+from operator import itemgetter
 from typing import TypeVar
 
 from ringlog.client.consumer.group_operations import Group
@@ -139,6 +140,7 @@ class OutputWriter:
             with group.changed:
                 if failure is None:
                     self.queue.on_committed(work, monotonic_ms())
+                    group.core.member.note_outputs(sorted(set(map(itemgetter(0), work.rows))))
                 else:
                     self.queue.on_failed(failure, monotonic_ms())
                 dead_letters = group.core.failures.dead_letters.take()

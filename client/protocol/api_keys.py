@@ -78,3 +78,4 @@ class ApiKey(enum.IntEnum):
     FORGET_TOPIC = 75
     SLOWEST_GROUPS = 76
     COUNT_RECORDS = 77
+    PAUSE_GROUP = 78

@@ -3,6 +3,11 @@
 from ringlog.client.protocol.groups import GroupSettings, PartitionSet
 from ringlog.client.protocol.struct import Int64, Message
 
+WirePause = tuple[Int64, str, str]
+"""When an operator paused a group, in Unix milliseconds, who it was, and why."""
+
+PAUSE, RESUME, AWAIT_QUIET = "pause", "resume", "await-quiet"
+
 
 class ListGroupsRequest(Message):
     """List the groups of one `__groups` partition. Sent to its leader."""
@@ -23,6 +28,9 @@ class GroupRow(Message):
     """Whether it has had no members for `group_offsets_retention_ms`."""
     protocol: str = ""
     """That of its present or last members, if known: `native`, `classic`, `consumer` or `share`."""
+    pause: WirePause | None = None
+    outputs: tuple[str, ...] = ()
+    """The topics to which its members have written their handlers' results."""
 
 
 class ListGroupsResponse(Message):
@@ -113,6 +121,7 @@ class DescribeGroupResponse(Message):
     """As in `AlterGroupRequest`."""
     catch_up_ms: Int64 = -1
     """With `with_lag`, when the lag will be gone at its present rate. -1 if it is not shrinking."""
+    pause: WirePause | None = None
 
 
 class AlterGroupRequest(Message):
@@ -134,13 +143,34 @@ class ResetPartition(Message):
 
 
 class ResetGroupRequest(Message):
-    """Set a topic's committed offsets. Requires an empty group, or `force`."""
+    """Set a topic's committed offsets. Requires an empty or a paused group, or `force`."""
 
     group_id: str
     topic: str
     topic_uuid: bytes
     partitions: list[ResetPartition]
     force: bool
+
+
+class PauseGroupRequest(Message):
+    """Pause or resume a group, or wait briefly for a paused group to become quiet. Idempotent."""
+
+    group_id: str
+    action: str
+    """`pause`, `resume` or `await-quiet`."""
+    reason: str = ""
+    user: str = ""
+    """Who asks. A broker that requires keys takes the authenticated user instead."""
+
+
+class PauseGroupResponse(Message):
+    """The group's committed state."""
+
+    pause: WirePause | None
+    busy: str
+    """What keeps the group from being quiet. Empty if nothing does."""
+    limit_ms: Int64
+    """How long the group's settings allow that to last."""
 
 
 class DeleteGroupRequest(Message):

@@ -32,6 +32,8 @@ The coordinator treats it like an expired session.
 """
 NO_OFFSET = -1
 MAX_METADATA_BYTES = 4_096
+MAX_OUTPUTS = 32
+"""The most output topics that a member reports, and that a group stores."""
 
 
 def coordinator_partition(group_id: str) -> int:
@@ -216,6 +218,8 @@ class GroupHeartbeatRequest(Message):
     """Names the error of a row of dead letters, until a call succeeds."""
     unstored: str = ""
     """Why the member's outputs have not been committed for some seconds."""
+    outputs: tuple[str, ...] = ()
+    """The topics to which the member has written its handler's results."""
 
 
 class GroupHeartbeatResponse(Message):
@@ -233,6 +237,10 @@ class GroupHeartbeatResponse(Message):
     hint: str = ""
     is_alone: bool = False
     """The group has no other member, so this one may lease far past a busy key."""
+    paused: str = ""
+    """Since when an operator has paused the group, who it was, and why. Empty if nobody has."""
+    resumed_ms: Int64 = 0
+    """When this coordinator last got a resume. A later time makes a pause after failures expire."""
 
 
 CROWDED_HINT = (

@@ -5,6 +5,8 @@ from ringlog.client.protocol.groups import Rewinds
 from ringlog.client.protocol.struct import Int64, Message
 
 MAX_COUNTED_PARTITIONS = 1_000
+MAX_REWINDS = 16
+"""The most rewinds that a group keeps for a partition."""
 MAX_FINISHED_BOUNDS = 40_000
 """The most numbers in all the `finished` fields of a request."""
 

@@ -36,7 +36,7 @@ def waiting_partitions(group: GroupInfo) -> list[GroupProgress]:
 
     A member that has paused says why, so its partitions are not among them.
     """
-    active = [member for member in group.members if not member.is_paused]
+    active = [member for member in group.members if not (member.is_paused or group.pause)]
     paused = {member.member_id for member in group.members if member.is_paused}
     read = {topic for member in active for topic in member.topics}
     return [
@@ -70,6 +70,9 @@ def diagnose(
                 queued.append(row)
             else:
                 stalls.append(stall)
+    if group.pause is not None and group.health != "stuck":
+        text = f"Group {name} is {group.pause}"
+        return "paused", [Finding("warn", text, group.hint, group_id=name)]
     if group.health != "ok":
         text = f"Group {name} is {group.health}: {group.why}"
         if group.health == "stuck":

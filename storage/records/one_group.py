@@ -14,6 +14,8 @@ ONE_GROUP_EPOCH: Final = 2**15 - 1
 ONE_GROUP_HEADER: Final = "ringlog.redrive.group"
 FAILED_AT_HEADER: Final = "ringlog.redrive.offset"
 """The offset of the record that failed, if the copy is known to be in the same log."""
+CORRECTS: Final = "ringlog.redrive.corrects"
+"""The header of a corrected copy, and of its copies, with a hash of the original value."""
 ADDED_BYTES: Final = 2_048
 """By how much a copy may exceed `max.message.bytes`. That covers all headers of a redrive."""
 _MAX_OFFSET_DIGITS: Final = 19

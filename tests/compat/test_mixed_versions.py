@@ -99,6 +99,10 @@ def test_a_broker_that_cannot_count_records_gives_upper_bounds(release, tmp_path
             assert (row.lag, row.is_lag_exact, row.lag_seconds) == (3, False, -1)
             count = admin.count_records(admin.describe_topic("t"), {0: (1, 3)})[0]
             assert (count.records, count.is_exact) == (2, False)
+            with pytest.raises(UnsupportedVersion):
+                admin.pause_group("g")
+            preview = admin.preview_reset("g", "t", "latest")
+            assert (preview.skipped, preview.is_exact) == (3, False)
         with Consumer("t", group_id="g", bootstrap_servers=broker.address) as consumer:
             assert sum(consumer.lag().values()) == 3
     finally:
@@ -237,7 +241,7 @@ def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, tmp_path,
 @contextmanager
 def running(root, folder):
     """Yield a standalone broker of the source in `root`."""
-    folder.mkdir()
+    folder.mkdir(exist_ok=True)
     broker = BrokerProcess(folder, program=python(root, RUN_CLI))
     broker.start()
     try:
@@ -301,6 +305,16 @@ def test_a_broker_does_not_start_beside_an_older_release(release, zookeeper, tmp
         cluster.start_broker(1)
         with pytest.raises(BrokerFailed, match=f"feature level {OLDEST_PEER_LEVEL}"):
             cluster.start_broker(2)
+
+
+def test_a_pause_ends_the_rollback_to_the_last_release(release, tmp_path):
+    with running(release, tmp_path) as broker, Admin(broker.address) as admin:
+        admin.create_topic("t", partitions=1)
+        admin.reset_group("g", "t", "earliest", create=True)
+    with running(ROOT, tmp_path) as broker, Admin(broker.address) as admin:
+        admin.pause_group("g")
+    with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
+        BrokerProcess(tmp_path, program=python(release, RUN_CLI)).start()
 
 
 def test_the_last_release_does_not_start_on_new_data(release, zookeeper, tmp_path):

@@ -1,4 +1,4 @@
-"""`ringlog group`: list, describe, reset, alter and delete consumer groups."""
+"""`ringlog group`: list, describe, pause, reset, alter and delete consumer groups."""
 
 import sys
 import time
@@ -13,12 +13,11 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from ringlog.client import Admin, UnknownGroup
+from ringlog.client import Admin
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
-from ringlog.client.group_info import GroupInfo, GroupProgress
+from ringlog.client.group_info import GroupInfo, GroupProgress, ResetPreview
 from ringlog.client.network.engine import wall_ms
-from ringlog.client.network.rights_hints import needing
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of, unambiguous_time
 from ringlog.services.console.lag_text import catch_up_text, records_text, seconds_text
 from ringlog.storage.shell import shell_command
@@ -40,6 +39,7 @@ from ringlog.tools.cli.output import (
     print_json,
     print_table,
     say,
+    say_verbatim,
     time_text,
 )
 from ringlog.tools.cli.terminal import layout
@@ -86,20 +86,21 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
         from ringlog.tools.cli.terminal.listings import print_groups  # slow to import
 
         print_groups(groups, bootstrap_servers)
-        return
-    print_table(
-        ("group", "state", "mode", "members", "topics"),
-        [
+    else:
+        rows = [
             (
                 row.group_id,
-                "idle" if row.is_idle else row.state,
+                "paused" if row.pause else "idle" if row.is_idle else row.state,
                 row.group_mode,
                 row.members,
                 " ".join(row.topics),
             )
             for row in groups
-        ],
-    )
+        ]
+        print_table(("group", "state", "mode", "members", "topics"), rows)
+    for row in groups:
+        if row.pause is not None:
+            say_verbatim(f"{row.group_id} is {row.pause}")
 
 
 @command.command()
@@ -185,6 +186,40 @@ def _print_settings(found: GroupInfo, *, show_all: bool) -> None:
 
 @command.command()
 @click.argument("group_id")
+@click.option("--reason", default="", help="Shown in descriptions, metrics and the members' logs.")
+@bootstrap_option
+def pause(group_id: str, reason: str, bootstrap_servers: str | None) -> None:
+    """Stop all deliveries to GROUP_ID, and wait for its running calls.
+
+    The members keep running, and the group can be reset without stopping them.
+
+    Example: ringlog group pause billing --reason "wrong prices"
+    """
+    with open_admin(bootstrap_servers) as admin:
+        found = admin.pause_group(group_id, reason=reason)
+    say_verbatim(f"{group_id} is quiet, and {found}")
+
+
+@command.command()
+@click.argument("group_id")
+@bootstrap_option
+def resume(group_id: str, bootstrap_servers: str | None) -> None:
+    """End the pause of GROUP_ID.
+
+    A member's own pause after failures expires too, so that some of the failing records use up
+    their attempts and become dead letters. Each repeat lets twice as many through.
+    """
+    with open_admin(bootstrap_servers) as admin:
+        before = admin.describe_group(group_id)
+        admin.resume_group(group_id)
+    waiting = sum(one.is_paused for one in before.members)
+    say(f"resumed {group_id}" if before.pause or waiting else f"{group_id} was not paused")
+    if waiting:
+        say(f"the pause after failures has expired in {counted(waiting, 'member')}")
+
+
+@command.command()
+@click.argument("group_id")
 @click.argument("topic")
 @click.option(
     "--to",
@@ -200,7 +235,7 @@ def _print_settings(found: GroupInfo, *, show_all: bool) -> None:
     help="Set one partition's offset. Repeatable.",
 )
 @click.option("--force", is_flag=True, help="Reset even if the group has members.")
-@click.option("--dry-run", is_flag=True, help="Show the new offsets without applying them.")
+@click.option("--dry-run", is_flag=True, help="Only count the records to repeat or skip.")
 @click.option("--create", is_flag=True, help="Create the group if needed, to set where it starts.")
 @click.option(
     "--require-complete/--allow-incomplete",
@@ -224,51 +259,41 @@ def reset(
     """Reset the offsets of GROUP_ID for TOPIC.
 
     A time is local unless it includes a zone (2026-01-31T08:00Z). Unix milliseconds are also
-    accepted. With --offset, the other partitions keep their offsets.
+    accepted. With --offset, the other partitions keep their offsets. Pause the group or stop its
+    members first.
 
     Example: ringlog group reset billing orders --to earliest
     """
     target = _target(topic, place, offsets)
     with open_admin(bootstrap_servers) as admin:
-        try:
-            with needing(topic="read"):
-                before = admin.describe_group(group_id)
-        except UnknownGroup:
-            before = None  # `reset_group` reports an unknown group, with a hint
-        rows = before.partitions if before else ()
-        old = {
-            row.partition: row.committed
-            for row in rows
-            if row.topic == topic and row.committed >= 0
-        }
-        move = partial(
-            admin.reset_group,
-            group_id,
-            topic,
-            force=force,
-            create=create,
-            require_complete=require_complete,
+        preview = admin.preview_reset(
+            group_id, topic, target, create=create, require_complete=require_complete
         )
-        if must_confirm() and not dry_run:
-            # Apply the offsets that were shown, although `latest` moves on during the question.
-            target = move(target, dry_run=True)
-            lines = [
-                f"would move {topic}-{number} from offset {old.get(number, '-')} to {offset}"
-                for number, offset in sorted(target.items())
-            ]
+        rows = [
+            (one.partition, "-" if one.committed < 0 else one.committed, one.offset)
+            for one in preview.partitions
+        ]
+        if dry_run:
+            print_table(("partition", "current offset", "new offset"), rows)
+            for line in _effects(group_id, preview, "would"):
+                say(line)
+            is_busy = not force and any(
+                one.group_id == group_id and one.members and not one.pause
+                for one in admin.list_groups()
+            )
+            advice = "; pause the group or stop its members first, or add --force"
+            say(f"nothing was changed{advice if is_busy else ''}")
+            return
+        if must_confirm():
+            lines = [f"would move {topic}-{n} from offset {old} to {new}" for n, old, new in rows]
+            lines += _effects(group_id, preview, "would")
             cluster = DryRun(admin, bootstrap_servers).cluster()
             confirm(f"Reset group {group_id}?", lambda: [cluster, *lines])
-        moved = move(target, dry_run=dry_run)
-    print_table(
-        ("partition", "current offset" if dry_run else "old offset", "new offset"),
-        [(number, old.get(number, "-"), offset) for number, offset in sorted(moved.items())],
-    )
-    if dry_run:
-        is_busy = before and before.members and not force
-        say(
-            "nothing was changed"
-            + ("; stop the group's members first, or add --force" if is_busy else "")
-        )
+        # Apply the offsets that were shown, although `latest` moves on during the question.
+        admin.reset_group(group_id, topic, preview.offsets, force=force, create=create)
+    print_table(("partition", "old offset", "new offset"), rows)
+    for line in _effects(group_id, preview, "will"):
+        say(line)
 
 
 @command.command()
@@ -381,7 +406,8 @@ def _print_document(found: GroupInfo) -> None:
 def _title(found: GroupInfo) -> str:
     members = counted(len(found.members), "member")
     lag = records_text(found.partitions, spec="")
-    title = f"{found.group_id}: {found.state}, {members}, lag {lag}, {found.health}"
+    state = "paused" if found.pause else found.state
+    title = f"{found.group_id}: {state}, {members}, lag {lag}, {found.health}"
     if found.lag and found.catch_up_seconds >= 0:
         return f"{title}, caught up in {catch_up_text(found)}"
     return title
@@ -438,6 +464,17 @@ def _problems(found: GroupInfo) -> list[str]:
         forget = shell_command("ringlog group delete", found.group_id, topic=topic)
         problems.append(f"no member reads {topic} (if the group is done with it, run {forget})")
     return problems
+
+
+def _effects(group_id: str, preview: ResetPreview, verb: str) -> Iterator[str]:
+    if all(one.committed < 0 for one in preview.partitions):
+        return  # the reset sets where the group starts
+    bound = "" if preview.is_exact else "up to "
+    text = f"{group_id} {verb} get {bound}{counted(preview.repeated, 'record')} again"
+    yield f"{text}, and skip {bound}{preview.skipped}" if preview.skipped else text
+    for topic, readers in preview.outputs.items() if preview.repeated else ():
+        names = ", ".join(readers) or "no group"
+        yield f"repeated outputs {verb} reach topic {topic}, which is read by {names}"
 
 
 def _target(topic: str, place: str | None, offsets: tuple[str, ...]) -> ResetTarget:

@@ -489,7 +489,7 @@ class LeaseHandler:
 
     def _lease(self, request: AcquireRequest, holds: _Holds) -> list[Acquired]:
         """Lease available records to a member. Suspects come first, except during a break."""
-        if holds.batch:
+        if holds.batch or self._group.pause is not None:
             return []
         self._limit.prune(self._group.membership.members)
         found = []

@@ -15,6 +15,7 @@ import msgspec
 
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import InvalidGroup
+from ringlog.client.group_info import GroupPause
 from ringlog.client.protocol.groups import Rewinds
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.transactions import EMPTY, Participant
@@ -322,6 +323,8 @@ class GroupAltered(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=6
     """Replaces the group's settings."""
 
     settings: Settings
+    outputs: tuple[str, ...] | None = None
+    """Replaces `Group.outputs`, unless it is None. Members repeat what a rollback drops."""
 
 
 class GroupEmptied(
@@ -370,6 +373,22 @@ class DeletionRecorded(msgspec.Struct, frozen=True, gc=False, array_like=True, t
     was_mirrored: bool
 
 
+class GroupPaused(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=68):
+    """Stops all deliveries for an operator. Needs feature level 13."""
+
+    since_ms: int
+    user: str
+    reason: str
+
+    def describe(self) -> str:
+        """Say since when the group is paused, by whom and why."""
+        return str(GroupPause(self.since_ms, self.user, self.reason))
+
+
+class GroupResumed(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=69):
+    """Ends the pause."""
+
+
 GroupCommand = (
     DeletionRecorded
     | GroupMade
@@ -379,6 +398,8 @@ GroupCommand = (
     | TopicNamed
     | TopicForgotten
     | TopicMet
+    | GroupPaused
+    | GroupResumed
 )
 
 # -- A transactional id (`broker.groups.state.transactions`) -------------------------------------

@@ -20,6 +20,8 @@ from ringlog.broker.groups.state.commands import (
     GroupDeleted,
     GroupEmptied,
     GroupMade,
+    GroupPaused,
+    GroupResumed,
     Held,
     HoldEnded,
     LedgerCommand,
@@ -45,6 +47,8 @@ from ringlog.broker.groups.state.packed import Finished, PackedGroup, pack
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.broker.groups.state.slowest import NO_GROUP, Slowest
 from ringlog.broker.groups.state.transactions import Transactions
+from ringlog.client.errors import some_of
+from ringlog.client.protocol.group_admin import WirePause
 from ringlog.client.protocol.groups import NO_OFFSET
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
@@ -73,6 +77,8 @@ class Group:
         "last_protocol",
         "ledgers",
         "membership",
+        "outputs",
+        "pause",
         "settings",
         "topics",
     )
@@ -98,6 +104,10 @@ class Group:
         """Names of the topics that have ledgers, by UUID."""
         self.first_seen: dict[str, TopicMet] = {}
         """Each topic's UUID and partition count when the group first read it, by name."""
+        self.pause: GroupPaused | None = None
+        """An operator's pause. See `broker.groups.pausing`."""
+        self.outputs: tuple[str, ...] = ()
+        """The topics to which members have written their handlers' results, oldest first."""
         self.empty_since_ms: int | None = None
         """Wall-clock time at which the last member left. None if it has members or never had any.
         """
@@ -166,6 +176,20 @@ class Group:
         """Whether a dead letter or a transaction will still change the group, without members."""
         return bool(self.held) or any(ledger.parking for ledger in self.ledgers.values())
 
+    def wire_pause(self) -> WirePause | None:
+        """Return the pause as responses have it."""
+        return (self.pause.since_ms, self.pause.user, self.pause.reason) if self.pause else None
+
+    def busy_with(self, hanging: Iterable[str] = ()) -> str:
+        """Say what may still finish records, or return an empty string if the group is quiet."""
+        members = self.membership.members
+        busy = {*hanging, *self.membership.owners.values()}
+        for ledger in self.active.values():
+            busy.update(lease.member_id for _, _, lease in ledger.leases)
+        if names := sorted({members[one].client_id for one in busy if one in members}):
+            return f"these members may still be processing records: {some_of(names)}"
+        return "a transaction with the group's records is unfinished" if self.held else ""
+
     def finished(self) -> Mapping[PartitionKey, Finished]:
         """Return the progress in each partition that has an offset."""
         return {key: finished_in(one) for key, one in self.ledgers.items() if one.has_offset}
@@ -175,11 +199,8 @@ class Group:
         match command:
             case LedgerCommand():
                 self._apply_to_ledger(command)
-            case GroupMade(settings, is_mirrored, has_transactions):
-                self.settings, self.is_mirrored = settings, is_mirrored
-                self.has_transactions |= has_transactions
-            case GroupAltered(settings):
-                self.settings = settings
+            case GroupMade() | GroupAltered() | GroupPaused() | GroupResumed():
+                self._configure(command)
             case GroupEmptied(at_ms, last_protocol):
                 self.empty_since_ms, self.last_protocol = at_ms, last_protocol or self.last_protocol
             case TopicNamed(topic_uuid, name):
@@ -203,6 +224,19 @@ class Group:
                 raise AssertionError(f"{command} must be applied to Groups, not to a Group")
             case _:
                 self._apply_to_members(command)
+
+    def _configure(self, command: GroupMade | GroupAltered | GroupPaused | GroupResumed) -> None:
+        match command:
+            case GroupMade(settings, is_mirrored, has_transactions):
+                self.settings, self.is_mirrored = settings, is_mirrored
+                self.has_transactions |= has_transactions
+            case GroupAltered(settings, outputs):
+                self.settings = settings
+                self.outputs = self.outputs if outputs is None else outputs
+            case GroupPaused():
+                self.pause = command
+            case GroupResumed():
+                self.pause = None
 
     def _apply_to_ledger(self, command: AnyLedgerCommand) -> None:
         key = (command.topic_uuid, command.partition)
@@ -229,6 +263,10 @@ class Group:
         yield GroupMade(self.settings, self.is_mirrored, self.has_transactions)
         if self.empty_since_ms is not None:
             yield GroupEmptied(self.empty_since_ms, self.last_protocol)
+        if self.outputs:
+            yield GroupAltered(self.settings, self.outputs)
+        if self.pause is not None:
+            yield self.pause
         for topic_uuid, name in sorted(self.topics.items()):
             yield TopicNamed(topic_uuid, name)
         yield from (self.first_seen[name] for name in sorted(self.first_seen))

@@ -14,8 +14,10 @@ from msgspec.structs import replace
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import (
     Command,
+    GroupAltered,
     GroupEmptied,
     GroupMade,
+    GroupPaused,
     LedgerCommand,
     LedgerRestored,
     LetGo,
@@ -29,6 +31,7 @@ from ringlog.broker.groups.state.commands import (
 
 _AT_REST = frozenset(
     {GroupMade, GroupEmptied, TopicNamed, TopicMet, LedgerRestored, Settled, Retried, LetGo}
+    | {GroupAltered, GroupPaused}
 )
 """A snapshot with only these commands has no member, pending dead letter or transaction."""
 

@@ -6,8 +6,7 @@ Forgetting a rewind can repeat a record, but never loses one.
 """
 
 from ringlog.client.protocol.groups import Rewinds
-
-MAX_REWINDS = 16
+from ringlog.client.protocol.record_counts import MAX_REWINDS
 
 
 def after_move(rewinds: Rewinds, committed: int, progress: int, offset: int, end: int) -> Rewinds:

@@ -21,6 +21,8 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ringlog.archive.history_search import end_of_late, first_from, largest_from
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
@@ -403,7 +405,13 @@ def _find_deleted_time(log: PartitionLog, searched: TimeSearch) -> ListOffsetsRe
 def _find_late(lookup: _Lookup, log: TimeSearch) -> ListOffsetsResult:
     request = lookup.request
     max_bytes = max(1, min(request.late_max_bytes, MAX_LATE_BYTES) // len(request.partitions))
+    log_start, first = log.begin, log.segments[0]
+    if request.near_deleted:
+        end = max(log_start, first.next_offset) if first.base_offset else log_start
+        log = replace(log, begin=first.base_offset, end=min(end, log.end))
     late = LateSearch(log, request.late_from, lookup.timestamp_ms, max_bytes).run()
+    if request.near_deleted and late.searched_to < log_start:
+        late = late._replace(end=log_start)
     return ListOffsetsResult(
         late.end, NO_TIMESTAMP, searched_to=late.searched_to, seems_unordered=late.seems_unordered
     )

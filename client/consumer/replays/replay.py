@@ -25,6 +25,7 @@ from typing import Any, cast
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.lookups import check_unit
 from ringlog.client.consumer.record_decoder import Run
+from ringlog.client.consumer.replays.complete_ranges import RangeCheck
 from ringlog.client.consumer.replays.time_range import RecordFilter
 from ringlog.client.consumer.replays.transaction_wait import TransactionWait
 from ringlog.client.errors import (
@@ -35,7 +36,6 @@ from ringlog.client.errors import (
     RinglogError,
     reworded,
 )
-from ringlog.client.fetch.deleted_times import check_complete
 from ringlog.client.fetch.deserializing import (
     DeserializeFunction,
     from_json,
@@ -176,9 +176,9 @@ class Replay:
         elif self._start is not None:
             self._starts = yield from self._resolve_bound(reader, self._start, partitions, log_ends)
         if self._complete_from_ms is not None:
-            yield from check_complete(
-                reader._lookups.find_each, partitions, self._complete_from_ms, option=self._option
-            )
+            until_ms = self._end if isinstance(self._end, int) else None
+            check = RangeCheck(reader, self._complete_from_ms, until_ms)
+            yield from check.run(partitions, self._option)
         self._ends = {one: min(ends[one], log_ends[one]) for one in partitions}
 
     def _check_not_beyond_end(

@@ -38,6 +38,7 @@ from ringlog.client.protocol.groups import (
     FAILING,
     JOINING,
     LEAVING,
+    MAX_OUTPUTS,
     Grant,
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
@@ -145,6 +146,13 @@ class Member:
     """Why the consumer has paused after failures, or empty. Sent with each heartbeat."""
     failing = ""
     """The same for a row of dead letters. It can change often, so it hastens no heartbeat."""
+    group_pause = ""
+    """Describes an operator's pause of the group. Empty if there is none."""
+    group_paused_ms = 0
+    """When this member learned of that pause."""
+    resumed_ms = 0
+    """Grows with each `resume_group` that the coordinator reports."""
+    _outputs: tuple[str, ...] = ()
     is_alone = False
     """Whether the coordinator has said that the group has no other member."""
     handlers = 1
@@ -273,6 +281,12 @@ class Member:
         """Report a pause after failures or, with an empty string, its end."""
         self._has_changes |= why != self.paused
         self.paused = why
+
+    def note_outputs(self, topics: Iterable[str]) -> None:
+        """Report the topics to which a handler's results have been written."""
+        outputs = tuple(dict.fromkeys((*self._outputs, *topics)))[:MAX_OUTPUTS]
+        self._has_changes |= outputs != self._outputs
+        self._outputs = outputs
 
     def fail(self) -> None:
         """Make the leave request report a crash caused by an unknown in-flight record."""
@@ -429,6 +443,7 @@ class Member:
         self.wait_ms = answer.heartbeat_interval_ms
         self.is_alone = answer.is_alone
         self._take_settings(answer.settings)
+        self._follow_pause(answer, now_ms)
         if self.health.state == "ok":
             self.unhealthy_since_ms = now_ms
         self.health = Health(answer.health, answer.why, answer.hint)
@@ -441,6 +456,17 @@ class Member:
             reported = self.epoch, named
             is_repeated, self._received = reported == self._received, reported
             self._has_changes |= is_repeated and self._reported != (self.epoch, self.owned)
+
+    def _follow_pause(self, answer: GroupHeartbeatResponse, now_ms: int) -> None:
+        self.resumed_ms = max(self.resumed_ms, answer.resumed_ms)
+        if answer.paused == self.group_pause:
+            return
+        self.group_pause = answer.paused
+        self.group_paused_ms = now_ms
+        if answer.paused:
+            log.warning("no more records arrive: group %s is %s", self.group_id, answer.paused)
+        else:
+            log.info("group %s has been resumed", self.group_id)
 
     def _take_settings(self, settings: GroupSettings) -> None:
         """Adopt the group's settings, and use their values for any future rejoin."""
@@ -540,6 +566,7 @@ class Member:
             hanging=self.hanging,
             paused=self.paused,
             failing=self.failing,
+            outputs=self._outputs,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:

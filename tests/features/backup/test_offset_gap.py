@@ -5,7 +5,7 @@ import asyncio
 import confluent_kafka as ck
 import pytest
 
-from ringlog.client import Admin, Consumer
+from ringlog.client import Admin, Consumer, OffsetOutOfRange
 from ringlog.client.protocol.offset_gaps import DAY_MS, MIN_GAP
 from ringlog.queue import PulsingBackend
 from tests.features.backup.conftest import contents
@@ -55,8 +55,13 @@ def test_every_reader_gets_all_new_records(site, mode):
         with Consumer(bootstrap_servers=target.address) as consumer:
             assert [one.offset for one in consumer.replay("t", start={0: 5})] == new
             for bounds in ((), (0, FAR_MS)):
-                whole = consumer.replay("t", *bounds, require_complete=True)
-                assert [one.offset for one in whole] == [0, 1, 2, *new]
+                with pytest.raises(OffsetOutOfRange, match="t was restored from a backup"):
+                    list(consumer.replay("t", *bounds, require_complete=True))
+            left = list(consumer.replay("t", 0, require_complete=False))
+            assert [one.offset for one in left] == [0, 1, 2, *new]
+            assert len(list(consumer.replay("t", 0, left[2].timestamp))) <= 2
+            restored_ms = left[3].timestamp
+            assert [one.offset for one in consumer.replay("t", restored_ms)] == new
         assert work_off(target, "done", mode) == new
         assert work_off(target, "behind", mode) == [2, *new]
         assert work_off(target, "new", mode) == [1, 2, *new]

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, RejectRecord
+from ringlog.client import Admin, BatchProducer, Consumer, RejectRecord, UnknownGroup
 from ringlog.client.admin import dead_letter_scan, scheduled
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
@@ -110,6 +110,37 @@ def test_a_redrive_after_a_rewind_arrives(shop):
     assert shop.work([5]) == [number for number in ALL if number != 5]
     assert shop.admin.redrive("t", "g").redriven == 1
     assert shop.work() == [5]
+
+
+@pytest.mark.parametrize("group_mode", ["ordered", "shared"])
+def test_a_rewind_keeps_a_correction(shop, group_mode):
+    shop.admin.create_topic("t")
+    shop.send([10, 2, 30])
+    shop.work([2], group_mode=group_mode)
+    shop.admin.resend_dead_letter("t", "g", 0, 1, "20")
+    assert shop.work([2]) == [20]
+    for _ in range(2):
+        assert shop.admin.preview_reset("g", "t", "earliest").repeated == 3
+        shop.reset(0)
+        assert shop.work([2]) == [10, 30]
+        assert shop.admin.redrive("t", "g").redriven == 1
+        assert shop.work([2]) == [20]
+
+
+def test_a_redrive_that_nobody_would_get_is_refused(shop):
+    shop.admin.create_topic("t")
+    shop.send(ALL)
+    shop.work(BAD)
+    shop.work(group_id="successor")
+    shop.admin.delete_group("g", topic="t")
+    with pytest.raises(UnknownGroup, match="no longer reads t"):
+        shop.admin.redrive("t", "g")
+    shop.admin.delete_group("g")
+    with pytest.raises(UnknownGroup, match="nothing was sent"):
+        shop.admin.resend_dead_letter("t", "g", 0, 0, "1")
+    assert shop.admin.redrive("t", "g", only_this_group=False).redriven == len(BAD)
+    assert shop.work(group_id="successor") == BAD
+    assert shop.admin.redrive("t", "g").redriven == 0
 
 
 def test_undoing_a_rewind_loses_no_copy(shop):

@@ -177,7 +177,7 @@ def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, err
             keys = [b"gone"] * length + hosts
             producer.send_many("t", [bytes(size)] * len(keys), keys=keys).result()
         with running(Consumer("t", **settings), handler(ConnectionError)) as consumer:
-            for advice in ("raise RejectRecord", "max_pause_ms=1000", "--max-pause 1"):
+            for advice in ("raise RejectRecord", "ringlog group resume"):
                 until(lambda text=advice: text in consumer.health().hint)
                 until(lambda text=advice: text in admin.describe_group(GROUP).hint)
                 assert advice in caplog.text

@@ -1,4 +1,4 @@
-"""A redrive for one group names the Kafka groups that get its copies all the same."""
+"""A redrive for one group names the Kafka groups that would get its copies, and needs force."""
 
 from contextlib import closing
 
@@ -20,8 +20,9 @@ def test_redrive_and_resend_name_the_kafka_groups_and_the_header(capfd):
             consumer.subscribe(["t"])
             return until(lambda: consumer.poll(0.1))
 
-    def dlq(command, *options):
-        assert main(["dlq", command, "t", "ledger", *options, "-b", broker.address]) == 0
+    def dlq(command, *options, is_refused=False):
+        code = main(["dlq", command, "t", "ledger", *options, "-b", broker.address])
+        assert bool(code) == is_refused
         return " ".join(capfd.readouterr().err.split())
 
     with LocalBroker() as broker, Admin(broker.address) as admin:
@@ -35,7 +36,11 @@ def test_redrive_and_resend_name_the_kafka_groups_and_the_header(capfd):
             assigned.commit(offsets=[kafka.TopicPartition("t", 0, 1)], asynchronous=False)
 
         assert "again: audit, spark, warehouse" in dlq("redrive", "--dry-run", "--all-groups")
-        for words in (["redrive", "--dry-run"], ["resend", "--record", "0@0", "--value", "two"]):
+        resend = ["resend", "--record", "0@0", "--value", "two"]
+        for words in (["redrive"], resend):
+            assert "a second time: warehouse" in dlq(*words, is_refused=True)
+        assert len(broker.records("t")) == admin.count_dead_letters("t", "ledger", pending=True)
+        for words in (["redrive", "--dry-run"], [*resend, "--force"]):
             text = dlq(*words)
             assert "again: warehouse; they must skip" in text
             assert "if they use Kafka clients: spark;" in text

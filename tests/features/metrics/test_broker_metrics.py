@@ -102,6 +102,10 @@ def test_a_paused_member_is_counted_until_it_resumes(broker, listener):
         scrape_when(listener, "group_paused_members", 1, group="billing")
         consumer.ack(*read(consumer, 1))
         scrape_when(listener, "group_paused_members", 0, group="billing")
+    with Admin(broker.address) as admin:
+        pause = admin.pause_group("billing", reason='a "bad" release')
+    labels = {"group": "billing", "user": pause.user, "reason": pause.reason}
+    scrape_when(listener, "group_paused_since_seconds", pause.since_ms / 1000, **labels)
 
 
 def test_lag_counts_the_unfinished_records_from_their_arrival(broker, listener):

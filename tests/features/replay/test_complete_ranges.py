@@ -43,6 +43,27 @@ def test_every_reader_fails_exactly_if_its_range_was_cut(site):
         assert site.run(*words, NOW_MS + 5, "--allow-incomplete").count("\n") == whole.count("\n")
 
 
+@pytest.mark.parametrize("drops_segments", [False, True])
+def test_a_backfill_is_whole_until_deletions_come_near_it(site, drops_segments):
+    july_ms, day_ms = 1_719_792_000_000, 86_400_000
+    july = (july_ms, july_ms + 31 * day_ms)
+    site.admin.create_topic("t", config={"segment.bytes": 1 << 20} if drops_segments else {})
+    for _ in range(8):
+        site.send([bytes(400_000)], [july_ms + 400 * day_ms])
+    site.send(range(31), range(*july, day_ms))
+    consumer = site.consumer()
+    site.admin.delete_records("t", 0, 3 if drops_segments else 8)
+    assert offsets(consumer.replay("t", *july)) == list(range(8, 39))
+    words = ["consume", "t", "--since", july[0], "--until", july[1]]
+    assert site.run(*words).count("\n") == 31
+    for bounds in ((july_ms - 30 * day_ms, july_ms), (july[1], july[1] + day_ms), july[:1]):
+        with pytest.raises(OffsetOutOfRange, match="incomplete"):
+            list(consumer.replay("t", *bounds))
+    site.admin.delete_records("t", 0, 9)
+    with pytest.raises(OffsetOutOfRange, match="incomplete"):
+        list(consumer.replay("t", *july))
+
+
 def test_a_replay_without_a_start_reads_what_is_left_unless_it_asks_for_all(site):
     site.send(range(3))
     consumer = site.consumer()

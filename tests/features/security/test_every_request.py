@@ -112,6 +112,7 @@ CASES = [
         f"group:g:read topic:copy:create {ALTER}",
     ),
     Case(PrepareScheduleRequest("t", True, WAIT), "topic:t:write"),
+    Case(ga.PauseGroupRequest("absent", ga.PAUSE), "group:absent:alter", "UNKNOWN_GROUP"),
     Case(ga.DeleteGroupRequest("absent"), "group:absent:delete", "UNKNOWN_GROUP"),
     Case(ga.ForgetTopicRequest("absent", "t"), "group:absent:delete", "UNKNOWN_GROUP"),
     Case(tx.InitTransactionsRequest("id", WAIT, b"1"), "transactional-id:id:write"),

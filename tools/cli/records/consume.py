@@ -27,6 +27,7 @@ import click
 
 from ringlog.client import Admin, Consumer, Record, TopicPartition
 from ringlog.client.consumer.config import OffsetReset
+from ringlog.client.consumer.replays.complete_ranges import RangeCheck
 from ringlog.client.consumer.replays.time_range import RecordFilter
 from ringlog.client.errors import (
     BrokerError,
@@ -36,7 +37,6 @@ from ringlog.client.errors import (
     RinglogError,
     reworded,
 )
-from ringlog.client.fetch.deleted_times import check_complete
 from ringlog.client.fetch.gaps import Lost, accept_gaps, lost_text
 from ringlog.client.protocol.offset_gaps import count_records
 from ringlog.client.runtime.units import unambiguous_time
@@ -368,7 +368,8 @@ def _read_without_group(
         for partition, offset in starts.items():
             consumer.seek(*partition, offset)
         if span.since is not None:
-            _seek_to_time(consumer, span.since, must_be_whole=span.require_complete is not False)
+            must_be_whole = span.require_complete is not False
+            _seek_to_time(consumer, span.since, span.until, must_be_whole=must_be_whole)
         if span.waits_for_new_records and sys.stdout.isatty() and sys.stderr.isatty():
             say("waiting for new records; use --from-beginning for older records")
         formatter = _CountingFormatter(write)
@@ -394,7 +395,9 @@ def _raise_lost(lost: Lost) -> None:
     raise OffsetOutOfRange(lost_text(lost), hint=_LOST_HINT)
 
 
-def _seek_to_time(consumer: Consumer, since_ms: int, *, must_be_whole: bool) -> None:
+def _seek_to_time(
+    consumer: Consumer, since_ms: int, until_ms: int | None, *, must_be_whole: bool
+) -> None:
     since = unambiguous_time(since_ms)
     if not must_be_whole:
         consumer.seek_to_timestamp(since)
@@ -404,9 +407,8 @@ def _seek_to_time(consumer: Consumer, since_ms: int, *, must_be_whole: bool) -> 
     ends = consumer.end_offsets(partitions, past_transactions=True)
     for partition, offset in consumer.offsets_for_times(dict.fromkeys(ends, since)).items():
         consumer.seek(*partition, ends[partition] if offset is None else offset)
-    find_each = consumer._lookups.find_each  # noqa: SLF001 as in `replay`
-    check = check_complete(find_each, partitions, since_ms, option="--allow-incomplete")
-    consumer._run(check)  # noqa: SLF001 as above
+    check = RangeCheck(consumer, since_ms, until_ms).run(partitions, "--allow-incomplete")
+    consumer._run(check)  # noqa: SLF001 as in `replay`
 
 
 def _seek_to_last(

@@ -78,6 +78,8 @@ def _pending(admin: Admin, group_id: str, owners: dict[str, Owner]) -> int:
 
 
 def _state(group: GroupListing, described: GroupInfo | None) -> str:
+    if group.pause is not None:
+        return "paused"
     if described is not None and described.health != "ok":
         return described.health
     return "idle" if group.is_idle else group.state

@@ -79,8 +79,9 @@ class Admin:
         dry_run: bool,
         on_progress: Callable[[int, int], object],
         only_this_group: bool,
+        force: bool,
     ) -> RedriveResult:
-        del only_this_group
+        del only_this_group, force
         matched = None if match is None else bool(match(LETTER))
         self.calls.append(("redrive", topic, group_id, matched, rate, dry_run))
         on_progress(1, 2)

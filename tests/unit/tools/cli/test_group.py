@@ -10,7 +10,14 @@ import msgspec
 import pytest
 
 from ringlog.client.errors import GroupNotEmpty, UnknownGroup
-from ringlog.client.group_info import GroupInfo, GroupListing, GroupMember, GroupProgress
+from ringlog.client.group_info import (
+    GroupInfo,
+    GroupListing,
+    GroupMember,
+    GroupProgress,
+    ResetMove,
+    ResetPreview,
+)
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
@@ -58,21 +65,20 @@ class Admin:
         self._call("describe", group_id)
         return FOUND
 
-    def reset_group(
-        self,
-        group_id: str,
-        topic: str,
-        to: object,
-        *,
-        force: bool,
-        dry_run: bool,
-        create: bool,
-        require_complete: bool,
-    ) -> dict[int, int]:
+    def preview_reset(
+        self, group_id: str, topic: str, to: object, *, create: bool, require_complete: bool
+    ) -> ResetPreview:
         assert not create
         assert require_complete
-        self._call("look" if dry_run else "reset", group_id, topic, to, force)
-        return {0: 7, 1: 8}
+        self._call("look", group_id, topic, to)
+        moves = (ResetMove(0, 4, 7, 1, 2, is_exact=False), ResetMove(1, -1, 8, 0, 0, is_exact=True))
+        return ResetPreview(moves, {"fees": ("totals",)})
+
+    def reset_group(
+        self, group_id: str, topic: str, to: object, *, force: bool, create: bool
+    ) -> None:
+        assert not create
+        self._call("reset", group_id, topic, to, force)
 
     def alter_group(self, group_id: str, **settings: object) -> None:
         self._call("alter", group_id, settings)
@@ -170,8 +176,9 @@ def test_describe_shows_rejected_and_parking_counts(
 def test_reset_passes_its_target_to_admin(admin: type[Admin], typed: str, to: object) -> None:
     assert main(["group", "reset", "billing", "orders", *typed.split()]) == Exit.DONE
     assert main(["group", "reset", "billing", "orders", *typed.split(), "--force"]) == Exit.DONE
+    assert admin.calls[::2] == [("look", "billing", "orders", to)] * 2
     assert admin.calls[1::2] == [
-        ("reset", "billing", "orders", to, force) for force in (False, True)
+        ("reset", "billing", "orders", {0: 7, 1: 8}, force) for force in (False, True)
     ]
 
 
@@ -259,16 +266,18 @@ def test_watch_on_a_terminal_redraws_the_table(monkeypatch: pytest.MonkeyPatch) 
     assert b"\x1b" not in watched(monkeypatch, "--json")[-1]
 
 
-@pytest.mark.parametrize(("typed", "call"), [([], "reset"), (["--dry-run"], "look")])
+@pytest.mark.parametrize(("typed", "calls"), [([], ["reset"]), (["--dry-run"], [])])
 def test_reset_shows_old_and_new_offsets(
-    admin: type[Admin], capsys: pytest.CaptureFixture[str], typed: list[str], call: str
+    admin: type[Admin], capsys: pytest.CaptureFixture[str], typed: list[str], calls: list[str]
 ) -> None:
     assert main(["group", "reset", "billing", "orders", "--to", "latest", *typed]) == Exit.DONE
     out, err = capsys.readouterr()
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in out.splitlines()]
     assert [row for row in rows if row] == [["0", "4", "7"], ["1", "-", "8"]]
-    assert [one[0] for one in admin.calls] == ["describe", call]
-    assert ("nothing was changed; stop the group's members first" in err) == bool(typed)
+    assert [one[0] for one in admin.calls] == ["look", *calls]
+    assert " get up to 1 record again, and skip up to 2\n" in err
+    assert " reach topic fees, which is read by totals\n" in err
+    assert ("nothing was changed; pause the group or stop" in err) == bool(typed)
 
 
 @pytest.mark.parametrize(("mode", "shown"), [("ordered", "none"), ("shared", "shared")])
@@ -293,4 +302,4 @@ def test_durations_and_printed_times_are_accepted(admin):
     assert main(["group", "alter", "billing", "--config", "ack_timeout_ms=2x"]) == Exit.USAGE
     reset = ["group", "reset", "billing", "orders", "--to"]
     assert main([*reset, "2026-01-31 08:00:00 UTC"]) == Exit.DONE
-    assert datetime(2026, 1, 31, 8, tzinfo=UTC).timestamp() * 1000 in admin.calls[-1]
+    assert datetime(2026, 1, 31, 8, tzinfo=UTC).timestamp() * 1000 in admin.calls[-2]

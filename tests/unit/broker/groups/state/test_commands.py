@@ -102,6 +102,9 @@ STORED: list[tuple[list[object], Command]] = [
     ([65, U], c.TopicForgotten(U)),
     ([66, "t", U, 2], c.TopicMet("t", U, 2)),
     ([67, True], c.DeletionRecorded(was_mirrored=True)),
+    ([61, ["shared"], ["t"]], c.GroupAltered(Settings(group_mode="shared"), ("t",))),
+    ([68, 1, "u", "why"], c.GroupPaused(1, "u", "why")),
+    ([69], c.GroupResumed()),
 ]
 
 
