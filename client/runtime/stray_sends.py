@@ -30,6 +30,10 @@ class Batch(Protocol):
     done: bool
     error: RinglogError | None
     seen: set[int]
+    stray_slots: list[int] | None
+    """The `slots` of its open `Strays`, to which the compiled `send` appends by itself."""
+    last_stray: int
+    """The number of its latest stray send."""
 
     @property
     def parts(self) -> Sized:
@@ -48,17 +52,22 @@ class Batch(Protocol):
 class Strays:
     """The stray sends in one batch."""
 
-    __slots__ = ("_errors", "_seen", "batch", "last", "slots", "thread")
+    __slots__ = ("_errors", "_last", "_seen", "batch", "slots", "thread")
 
     def __init__(self, batch: Batch) -> None:
         self.batch: Batch | None = batch
         """None once it is retired, because a batch that is kept cannot count as abandoned."""
         self.slots: list[int] = []
-        self.last = 0
-        """The number of the latest send."""
         self.thread = threading.get_ident()
         self._seen = batch.seen
         self._errors: dict[int, RinglogError] = {}
+        self._last = 0
+
+    @property
+    def last(self) -> int:
+        """The number of the latest send."""
+        batch = self.batch
+        return self._last if batch is None else batch.last_stray
 
     def error(self) -> RinglogError | None:
         """Return the error of a send that has failed, and that the program has not seen."""
@@ -71,6 +80,8 @@ class Strays:
 
     def retire(self, batch: Batch) -> None:
         """Keep only the errors of the batch, which has completed."""
+        batch.stray_slots = None  # first, so that a send that comes too late notices it
+        self._last = batch.last_stray
         if batch.error is not None or batch.parts:
             for slot in self.slots:
                 if slot not in self._seen and (error := batch.error_of(slot)) is not None:
@@ -92,9 +103,10 @@ _prune_at = 0
 def note(batch: Batch, index: int) -> None:
     """Note a stray send."""
     strays = _open.get(batch) or _add(batch)
+    batch.stray_slots = strays.slots
     strays.slots.append(index)
     COUNT[0] += 1  # atomic section, with the next line (see `client.producer.batching.batch`)
-    strays.last = COUNT[0]
+    batch.last_stray = COUNT[0]
     if batch.done:  # another thread may have retired it without this slot
         strays.retire(batch)
 
