@@ -2,7 +2,7 @@
 
 A thread pool does not pass on the handler's context, so its sends look like those of any other
 thread. A call therefore answers for every such send that was made while it ran. A wrong guess
-delays an ack by at most `delivery_timeout_ms`, and repeats the call if the send fails.
+delays an ack by at most `delivery_timeout_ms`, and costs the record an attempt if the send fails.
 
 The failure stays unseen, because the send may belong to another part of the program.
 

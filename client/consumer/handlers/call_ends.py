@@ -54,6 +54,7 @@ class CallEnds:
             done = done.result()
         if self._must_confirm(record):
             handler_sends.confirm()
+            self._forget_strays()  # the handler had returned before any later one was made
         while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
             batch.wait(None, told=True, again=True)
         return done
@@ -74,6 +75,7 @@ class CallEnds:
             done = await asyncio.wrap_future(done)
         if self._must_confirm(record):
             await handler_sends.confirm_async()
+            self._forget_strays()
         while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
             await handler_sends.completion_of(batch)
         return done

@@ -343,6 +343,51 @@ def test_a_call_answers_for_a_failure_of_another_thread_unless_it_was_seen(broke
         producer.flush()
 
 
+def test_failures_that_another_thread_handles_in_a_callback_cause_no_dead_letter(
+    broker, admin, producer
+):
+    errors, is_done = [], threading.Event()
+
+    def audit():
+        while not is_done.wait(0.003):
+            delivery = producer.send("out", "0", timestamp_ms=YEAR_2200_MS)
+            delivery.add_done_callback(lambda one: errors.append(one.exception()))
+
+    thread = threading.Thread(target=audit)
+    thread.start()
+    try:
+        with Consumer("in", **settings_of(broker)) as consumer:
+            consumer.run(lambda _: time.sleep(0.02), until_end=True)
+    finally:
+        is_done.set()
+        thread.join()
+    assert errors
+    assert admin.count_dead_letters("in", "g") == 0
+
+
+def test_a_callback_in_a_pool_releases_no_ack(broker, admin, producer):
+    def send(record):
+        producer.send("out", output_of(record)).add_done_callback(lambda one: one.exception())
+
+    with ThreadPoolExecutor() as pool, Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(lambda record: pool.submit(send, record).result(), until_end=True)
+    assert_outcome(broker, admin)
+
+
+def test_without_dead_letters_a_refused_send_drops_no_record(broker, admin):
+    make_topic(broker.address, "in")
+
+    def forward(record):
+        is_refused = record.offset == 1 and record.attempt < 3
+        producer.send("out", str(record.offset), timestamp_ms=YEAR_2200_MS if is_refused else None)
+
+    with BatchProducer(broker.address) as producer:
+        producer.send_many("in", [b""] * 3, ["key"] * 3).failures()
+        with Consumer("in", **settings_of(broker, dead_letter_topic=None)) as consumer:
+            consumer.run(forward, until_end=True)
+    assert set(outputs(broker)) == {0, 1, 2}
+
+
 def test_the_worker_waits_when_too_many_acks_are_held(broker, producer, frozen, monkeypatch):
     monkeypatch.setattr("ringlog.client.consumer.handlers.call_ends.MAX_HELD", 4)
     slow, thaw = frozen
