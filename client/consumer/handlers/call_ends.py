@@ -107,9 +107,11 @@ class CallEnds:
 
     def spares_retry(self, record: Record) -> bool:
         """Return True if later records must follow a retry, and a dead letter is allowed."""
-        if self._core.failures.policy.is_at_ceiling:
+        settings = self._core.member.group_settings
+        # Without dead letters, a rejected record would be dropped.
+        if settings.dead_letter_topic == "" or self._core.failures.policy.is_at_ceiling:
             return False
-        order = self._core.member.group_settings.retry_order
+        order = settings.retry_order
         is_ordered = order == "block" or (order == "key" and record.key is not None)
         return is_ordered and not self._core.is_shared
 
