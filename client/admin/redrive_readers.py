@@ -8,7 +8,7 @@ import logging
 from collections.abc import Callable, Iterable
 
 from ringlog._logs import contain_errors
-from ringlog.client.errors import InvalidArgument, RinglogError, UnknownGroup
+from ringlog.client.errors import InvalidRequest, RinglogError, UnknownGroup
 from ringlog.client.group_info import GroupListing
 from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import AtLeader
@@ -48,7 +48,7 @@ def find_refusal(
     except RinglogError:  # one coordinator's outage must not stop a repair, and a warning follows
         return None
     if kafka := _kafka_groups(groups, topic, group_id):
-        return InvalidArgument(
+        return InvalidRequest(
             f"nothing was sent, because these groups of Kafka clients would get the records of "
             f"{topic} a second time: {kafka}",
             hint=f"have them {_FILTER}, and add --force (force=True)",

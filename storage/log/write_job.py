@@ -270,6 +270,7 @@ class MoveBase:
         "_term_before",
         "producers",
         "start",
+        "was_emptied",
     )  # fmt: skip
 
     def __init__(
@@ -305,6 +306,8 @@ class MoveBase:
         self._term_before = raft_log.term_before(raft_log.base)
         self._remaining_entries = raft_log.frozen_entries()
         self.start: StartState | None = None
+        self.was_emptied = False
+        """As in `StartState`. The log sets it."""
 
     def run(self, disk: PartitionDisk) -> None:
         """Write and flush `start-state`, then give up the segments, then replace `raft-log`."""
@@ -341,6 +344,7 @@ class MoveBase:
             log_start=self._log_start,
             compaction=old.compaction,
             deleted_ms=_stored_time(self._deleted_ms),
+            was_emptied=self.was_emptied or msgspec.UNSET,
         )
 
 

@@ -54,6 +54,8 @@ class StartState(msgspec.Struct, frozen=True, kw_only=True):
     """The replica's compaction progress. Set only if the log may have gaps."""
     deleted_ms: int | UnsetType = UNSET
     """The newest timestamp below the base. Unset if nothing is deleted, or if it is not known."""
+    was_emptied: bool | UnsetType = UNSET
+    """Set if the log had no record left when its base moved here. Release 0.12.0 drops it."""
 
     @property
     def base(self) -> Position:

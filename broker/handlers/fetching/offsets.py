@@ -407,7 +407,11 @@ def _find_late(lookup: _Lookup, log: TimeSearch) -> ListOffsetsResult:
     max_bytes = max(1, min(request.late_max_bytes, MAX_LATE_BYTES) // len(request.partitions))
     log_start, first = log.begin, log.segments[0]
     if request.near_deleted:
-        end = max(log_start, first.next_offset) if first.base_offset else log_start
+        start = lookup.partition.log.start_state
+        was_emptied = start and start.was_emptied and start.base_offset == first.base_offset
+        end = log_start
+        if first.base_offset and not was_emptied:  # a backfill may have lost its first segments
+            end = max(log_start, first.next_offset)
         log = replace(log, begin=first.base_offset, end=min(end, log.end))
     late = LateSearch(log, request.late_from, lookup.timestamp_ms, max_bytes).run()
     if request.near_deleted and late.searched_to < log_start:

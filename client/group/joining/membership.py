@@ -466,7 +466,7 @@ class Member:
         if answer.paused:
             log.warning("no more records arrive: group %s is %s", self.group_id, answer.paused)
         else:
-            log.info("group %s has been resumed", self.group_id)
+            log.warning("group %s has been resumed", self.group_id)
 
     def _take_settings(self, settings: GroupSettings) -> None:
         """Adopt the group's settings, and use their values for any future rejoin."""

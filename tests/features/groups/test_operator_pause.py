@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import logging
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
@@ -40,7 +39,6 @@ def running(consumer, handler, **options):
 
 @pytest.mark.parametrize("mode", ["ordered", "exclusive", "shared"])
 def test_a_pause_waits_for_the_running_call_and_allows_an_exact_reset(tmp_path, mode, caplog):
-    caplog.set_level(logging.INFO, "ringlog.client")
     seen = []
     is_running = threading.Event()
     may_finish = threading.Event()

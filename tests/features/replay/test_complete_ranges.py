@@ -43,13 +43,16 @@ def test_every_reader_fails_exactly_if_its_range_was_cut(site):
         assert site.run(*words, NOW_MS + 5, "--allow-incomplete").count("\n") == whole.count("\n")
 
 
-@pytest.mark.parametrize("drops_segments", [False, True])
-def test_a_backfill_is_whole_until_deletions_come_near_it(site, drops_segments):
+@pytest.mark.parametrize("deleted", ["front", "segments", "all"])
+def test_a_backfill_is_whole_until_deletions_come_near_it(site, deleted):
+    drops_segments = deleted == "segments"
     july_ms, day_ms = 1_719_792_000_000, 86_400_000
     july = (july_ms, july_ms + 31 * day_ms)
     site.admin.create_topic("t", config={"segment.bytes": 1 << 20} if drops_segments else {})
     for _ in range(8):
-        site.send([bytes(400_000)], [july_ms + 400 * day_ms])
+        site.send([random.Random(1).randbytes(400_000)], [july_ms + 400 * day_ms])
+    if deleted == "all":
+        site.admin.delete_records("t", 0, 8)
     site.send(range(31), range(*july, day_ms))
     consumer = site.consumer()
     site.admin.delete_records("t", 0, 3 if drops_segments else 8)
@@ -62,6 +65,16 @@ def test_a_backfill_is_whole_until_deletions_come_near_it(site, drops_segments):
     site.admin.delete_records("t", 0, 9)
     with pytest.raises(OffsetOutOfRange, match="incomplete"):
         list(consumer.replay("t", *july))
+
+
+def test_a_backfill_that_has_lost_whole_segments_is_incomplete(site):
+    july_ms = 1_719_792_000_000
+    site.admin.create_topic("t", config={"segment.bytes": 1 << 20})
+    for time_ms in (july_ms + 10**10, *range(july_ms, july_ms + 4)):
+        site.send([random.Random(1).randbytes(700_000)], [time_ms])
+    site.admin.delete_records("t", 0, 2)
+    with pytest.raises(OffsetOutOfRange, match="incomplete"):
+        list(site.consumer().replay("t", july_ms, july_ms + 10))
 
 
 def test_a_replay_without_a_start_reads_what_is_left_unless_it_asks_for_all(site):

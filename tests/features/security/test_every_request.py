@@ -21,6 +21,7 @@ from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest, HistoryLoss
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
+from ringlog.client.protocol.record_counts import CountedPartition, CountRecordsRequest
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.retention import SlowestGroupsRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
@@ -56,6 +57,7 @@ CASES = [
     Case(m.ProduceRequest(-1, WAIT, [m.ProducePartition("t", b"", 0)]), "topic:t:write"),
     Case(m.FetchRequest(0, 1, 1000, [m.FetchPartition("t", b"", 0, 0, 1000)]), "topic:t:read"),
     Case(m.ListOffsetsRequest([m.ListOffsetsPartition("t", b"", 0, -1)]), "topic:t:describe"),
+    Case(CountRecordsRequest([CountedPartition("t", b"", 0, 0, -1)]), "topic:t:describe"),
     Case(m.DeleteRecordsRequest("t", b"", 0, 0, WAIT), "topic:t:delete"),
     Case(CompactRequest("t", b"", 0, -1, 0), "topic:t:alter", "INVALID_CONFIG"),
     Case(m.DescribeBrokerRequest(), DESCRIBE),

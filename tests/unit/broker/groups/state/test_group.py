@@ -9,6 +9,7 @@ from ringlog.broker.groups.state.commands import (
     GroupDeleted,
     GroupEmptied,
     GroupMade,
+    GroupPaused,
     Held,
     HoldEnded,
     KafkaMember,
@@ -119,3 +120,22 @@ def test_looking_up_a_missing_ledger_does_not_store_it() -> None:
     assert (UUID, 9) not in group.ledgers
     groups.clear()
     assert groups.get("g") is None
+
+
+def test_a_pause_and_the_outputs_survive_a_snapshot_and_packing() -> None:
+    pause = GroupPaused(5, "anna", "wrong prices")
+    groups = Groups()
+    for command in (
+        GroupMade(Settings()),
+        GroupEmptied(1),
+        GroupAltered(Settings(), ("fees",)),
+        GroupAltered(Settings(max_attempts=2)),
+        pause,
+    ):
+        groups.apply("g", command)
+    copy = Groups(idle_before_ms=lambda: 10)
+    for group_id, commands in groups.snapshot_parts():
+        copy.restore(group_id, commands)
+    assert copy.unpacked() == []
+    for group in (copy.outline("g"), copy.get("g")):
+        assert (group.pause, group.outputs, group.settings.max_attempts) == (pause, ("fees",), 2)
