@@ -24,6 +24,21 @@ fail() {
     exit 1
 }
 
+# with_progress TEXT COMMAND...: run a command that may be silent for long, and show that it runs.
+with_progress() {
+    local ticker status=0 script="$$"
+    printf '%s ' "$1" >&2
+    shift
+    # The ticker ends by itself if the command exits the script.
+    (while sleep 2 2>/dev/null && kill -0 "$script" 2>/dev/null; do printf . >&2; done) >/dev/null &
+    ticker=$!
+    "$@" || status=$?
+    # With SIGTERM, a ticker that has only just been forked would run this script's EXIT trap.
+    { kill -9 "$ticker" && wait "$ticker"; } 2>/dev/null || true
+    say ""
+    return "$status"
+}
+
 # Create a directory if necessary, and succeed only if this user owns it and can write to it. This
 # rejects a directory under /tmp that another user created first.
 own_directory() {
@@ -181,13 +196,12 @@ make_environment() {
             "choose a directory that does not exist yet, or remove this one"
     fi
     find_python
-    say "creating a virtual environment in $VENV with $PYTHON"
     rm -f "$VENV/ringlog-installed"
-    if "$PYTHON" -c 'import ensurepip, venv' >/dev/null 2>&1; then
-        "$PYTHON" -m venv --clear "$VENV" >&2
-    else
-        "$PYTHON" -m virtualenv --quiet --clear "$VENV" >&2
-    fi || fail "$PYTHON cannot create a virtual environment in $VENV" "sudo apt-get install -y python3-venv"
+    local module=(venv)
+    "$PYTHON" -c 'import ensurepip, venv' >/dev/null 2>&1 || module=(virtualenv --quiet)
+    with_progress "creating a virtual environment in $VENV with $PYTHON" \
+        "$PYTHON" -m "${module[@]}" --clear "$VENV" >&2 ||
+        fail "$PYTHON cannot create a virtual environment in $VENV" "sudo apt-get install -y python3-venv"
 }
 
 # ---- ringlog in the environment -------------------------------------------------------------
@@ -230,8 +244,8 @@ is_compiled() {
 # Bring the compiled modules of an editable install up to date. Only the changed ones are compiled.
 compile_changes() {
     has_compiler && ! is_compiled || return 0
-    say "compiling the changed modules"
-    (cd "$ROOT" && "$VENV/bin/python" setup.py --quiet build_ext --inplace >&2) && is_compiled ||
+    (cd "$ROOT" && with_progress "compiling the changed modules" \
+        "$VENV/bin/python" setup.py --quiet build_ext --inplace >&2) && is_compiled ||
         fail "the modules that setup.py lists did not compile" "see the messages above"
 }
 
@@ -253,17 +267,23 @@ pack_sources() {
         ringlog archive broker client registry replication services storage tools
 }
 
-# Install from a copy of the sources, because pip writes build/ and egg-info next to them. The clone
-# may be read-only, and a stale build/ would install modules that have been deleted.
+# install_ringlog ARGUMENT...: install or reinstall ringlog, with uv if possible.
+install_ringlog() {
+    uv_install "$@" && return 0
+    say "cannot use uv here; installing with pip"
+    # Edits do not change the version, so pip would keep the old files.
+    [ ! -e "$VENV/bin/ringlog" ] || "$VENV/bin/python" -m pip uninstall -qy ringlog >&2
+    pip_install --no-compile "$@"
+}
+
+# Install from a copy of the sources, because the build writes egg-info next to them, and the clone
+# may be read-only.
 install_copy() {
-    local copy="$SCRATCH/source" was_installed=no
-    [ ! -e "$VENV/bin/ringlog" ] || was_installed=yes
+    local copy="$SCRATCH/source"
     rm -rf "$copy"
     mkdir -p "$copy"
     pack_sources | tar -C "$copy" -xf -
-    pip_install "$copy$1"
-    # Force a reinstall, because edits do not change the version and pip would keep the old files.
-    [ "$was_installed" = no ] || pip_install --no-deps --force-reinstall "$copy"
+    with_progress "compiling and installing ringlog" install_ringlog "$copy$1"
     rm -rf "$copy"
 }
 
@@ -276,6 +296,9 @@ prepare_environment() {
     local named="${RINGLOG_VENV:-}"
     # Do not pass these variables on to child processes.
     unset RINGLOG_VENV RINGLOG_PYTHON
+    # No install compiles bytecode. Some container images also disable its caching, and each process
+    # would then compile all its modules.
+    unset PYTHONDONTWRITEBYTECODE
     # If RINGLOG_VENV already contains ringlog, use it unchanged.
     [ -z "$named" ] || [ ! -x "$VENV/bin/ringlog" ] || return 0
     share_build_cache
@@ -293,11 +316,8 @@ prepare_environment() {
     if [ "$kind" = plain ]; then
         install_copy ""
     elif [ -w "$ROOT" ]; then
-        uv_install --editable "$ROOT[test]" || {
-            say "cannot use uv here; installing with pip"
-            # The tests keep their bytecode in SCRATCH, and Python then ignores what pip has compiled.
-            pip_install --no-compile --editable "$ROOT[test]"
-        }
+        with_progress "installing ringlog and the tests' packages" \
+            install_ringlog --editable "$ROOT[test]"
         installation_stamp test >"$stamp"
         compile_changes # the install succeeds even if the C compiler fails
         return 0
@@ -319,8 +339,5 @@ export_cache_folders() {
     fi
     own_directory "$SCRATCH/ruff" && export RUFF_CACHE_DIR="$SCRATCH/ruff"
     own_directory "$SCRATCH/pytest" && PYTEST_CACHE="$SCRATCH/pytest"
-    # Some container images disable bytecode caching. Hundreds of test processes would then each
-    # recompile all modules.
-    unset PYTHONDONTWRITEBYTECODE
     own_directory "$SCRATCH/bytecode" && export PYTHONPYCACHEPREFIX="$SCRATCH/bytecode"
 }

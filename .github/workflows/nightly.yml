@@ -16,6 +16,7 @@ jobs:
         selection:
           - --long --minutes 90 # simulators, chaos runs and fuzzers
           - --long -k 'not fresh_seeds'
+          - peers
           # Most races have been in these.
           - full --repeat 10 -k 'shutdown or interrupt or moves or replication_factor or zookeeper'
     steps:
@@ -25,7 +26,9 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
+      - if: matrix.selection == 'peers' # the runner has Go and npm
+        uses: mamba-org/setup-micromamba@v2
       # Network faults and power cuts need root.
-      - run: sudo RINGLOG_PYTHON="$(command -v python)" tools/test ${{ matrix.selection }}
+      - run: sudo env PATH="$PATH" RINGLOG_PYTHON="$(command -v python)" tools/test ${{ matrix.selection }}
       - if: failure()
         uses: ./.github/actions/upload-failed-tests

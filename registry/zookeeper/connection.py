@@ -328,6 +328,24 @@ class ZooKeeperLink:
         """Authenticate the session with another password too. May raise LinkLost."""
         self._wait(self._client.add_auth_async("digest", ":".join(credentials)), "/")
 
+    def check_digest(self, parent: str, credentials: tuple[str, str]) -> None:
+        """Raise RegistryRefused unless the ACL for one of this session's passwords admits it."""
+        acl = [ACL(Permissions.ALL, one) for one in _digest_ids(credentials)]
+        creation = self._client.create_async(
+            f"{parent}/password-check-", acl=acl, ephemeral=True, sequence=True
+        )
+        path = self._wait(creation, parent)
+        try:
+            self._wait(self._client.get_async(path), path)
+        except RegistryRefused as error:
+            raise RegistryRefused(
+                "this ZooKeeper hashes passwords in a way that ringlog does not know",
+                hint="set DigestAuthenticationProvider.digestAlg to SHA1, SHA-256 or SHA3-256; "
+                "nothing was changed",
+            ) from error
+        finally:
+            self._wait(self._client.delete_async(path), path)
+
     def transfer_rights(self, path: str, new: tuple[str, str], *, closes: bool = True) -> bool:
         """Replace this link's credentials with `new` in a znode's ACL, and keep other entries.
 

@@ -42,6 +42,7 @@ def _change_tree(link: ZooKeeperLink, new: tuple[str, str]) -> int:
             f"ZooKeeper has no znode {link.chroot}{znodes.ROOT}",
             hint="check the servers and the chroot in the zookeeper setting",
         )
+    link.check_digest(znodes.ROOT, new)
     count = 0
     waiting = [znodes.ROOT]
     while waiting:

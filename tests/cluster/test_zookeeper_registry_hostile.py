@@ -14,6 +14,7 @@ from kazoo.security import make_digest_acl
 from ringlog.registry.errors import RegistryRefused, TopicTooLarge
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.local_cache import RegistryCache
+from ringlog.registry.zookeeper.password import change_password
 from ringlog.registry.zookeeper.znodes import MAX_NODE_BYTES
 from tests.fixtures.registries import (
     CLUSTER,
@@ -222,6 +223,19 @@ def test_topic_too_large_for_a_znode_is_rejected(world: Registries) -> None:
             topic().__class__("big", b"\x01" * 16, topic().state, config, topic().partitions, 1)
         )
     one.create_topic(topic())
+
+
+def test_an_unknown_digest_algorithm_locks_nobody_out(tmp_path):
+    config = {"DigestAuthenticationProvider.digestAlg": "SHA-512"}
+    with (
+        ZooKeeperProcess(tmp_path, config=config) as server,
+        Registries(server.address) as world,
+        zookeeper_client(server.address) as client,
+    ):
+        client.create("/ringlog")
+        with pytest.raises(RegistryRefused, match="hashes passwords"):
+            change_password(world.settings(), ("ringlog", "secret"))
+        assert client.get_children("/ringlog") == []
 
 
 def test_a_server_with_another_digest_algorithm_accepts_the_password(tmp_path):

@@ -110,14 +110,31 @@ class Counter:
 """
 
 
+CHECKED_CALL = re.compile(r"(\w+)\(.*; if \(unlikely\(PyErr_Occurred\(\)\)\)")
+"""A call after which the C code must ask Python whether it failed."""
+
+
+def checked_calls(module, folder):
+    return CHECKED_CALL.findall(SETUP["c_file"](module, folder).read_text("utf-8"))
+
+
+def test_cython_has_no_warning_and_no_function_lacks_its_exceptval(tmp_path, monkeypatch):
+    monkeypatch.chdir(ROOT)
+    SETUP["stage_sources"](tmp_path)
+    modules = [name for name, path in SETUP["MODULES"].items() if path]
+    assert SETUP["translate"](modules, tmp_path) == ""
+    assert_none([f"{name}: {call}" for name in modules for call in checked_calls(name, tmp_path)])
+
+
 @pytest.mark.parametrize("decorator", ["@cython.inline", "@cython.nogil"])
-def test_a_missing_exceptval_fails_the_build(tmp_path, monkeypatch, decorator):
+def test_a_missing_exceptval_is_noticed(tmp_path, monkeypatch, decorator):
     monkeypatch.chdir(ROOT)
     SETUP["stage_sources"](tmp_path)
     with (tmp_path / "ringlog" / SMALL).open("a") as file:
         file.write(METHOD.format(decorator))
-    with pytest.raises(SystemExit, match=r"has no `exceptval`: .*Counter_count"):
-        SETUP["translate"]("ringlog.client.fetch.parsed_values", tmp_path)
+    module = "ringlog.client.fetch.parsed_values"
+    SETUP["translate"]([module], tmp_path)
+    assert any("Counter_count" in call for call in checked_calls(module, tmp_path))
 
 
 @needs(*COMPILER)

@@ -6,6 +6,7 @@ import runpy
 import shutil
 import subprocess
 import sys
+import sysconfig
 import venv
 from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
@@ -118,6 +119,22 @@ def test_only_the_source_is_installed_if_one_module_does_not_compile(source, tmp
     with (source / "ringlog/speedups/native.pyx").open("a") as file:
         file.write('cdef extern from "missing.h":\n    pass\n')
     assert install(source, tmp_path / "site", compiler=None) == expected_files()
+
+
+def test_an_install_neither_uses_nor_leaves_built_files_in_the_clone(source, tmp_path):
+    stale = source / f"build/lib.{sysconfig.get_platform()}-{sys.implementation.cache_tag}/ringlog"
+    stale.mkdir(parents=True)
+    (stale / "deleted.py").touch()
+    assert install(source, tmp_path / "site") == expected_files()
+    assert [path.name for path in source.glob("build/**/*.py")] == ["deleted.py"]
+
+
+@needs(*COMPILER)
+def test_a_warning_of_cython_does_not_end_an_install(source, tmp_path):
+    with (source / "client/fetch/parsed_values.py").open("a") as file:
+        file.write("def unreachable():\n    return\n    print()\n")
+    installed = install(source, tmp_path / "site", compiler=None)
+    assert f"ringlog/client/fetch/parsed_values{EXTENSION_SUFFIXES[0]}" in installed
 
 
 @pytest.mark.long

@@ -186,7 +186,7 @@ def test_ringlog_is_reinstalled_once_when_a_compiler_arrives(tmp_path):
 
 
 def test_bytecode_is_cached_despite_pythondontwritebytecode(tmp_path: Path) -> None:
-    steps = "choose_scratch; export_cache_folders"
+    steps = f"RINGLOG_VENV={sys.prefix}; prepare_environment test; export_cache_folders"
     look = "import sys; print(sys.dont_write_bytecode, sys.pycache_prefix)"
     script = f'ROOT={ROOT}; source "{ROOT}/tools/environment.bash"; {steps}; "$1" -c "$2"'
     done = subprocess.run(
@@ -223,6 +223,7 @@ def test_help_lists_every_option_and_installs_nothing(script: str, tmp_path: Pat
         ("tools/test", "--minutes"),
         ("tools/test", "--seed"),
         ("tools/test", "--since"),
+        ("tools/test", "--tenth"),
         ("tools/test", "tests/missing"),
         ("tools/quickstart", "--kep"),
         ("tools/quickstart", "no-such-file"),

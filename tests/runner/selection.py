@@ -25,6 +25,7 @@ def pytest_addoption(parser):
     )
     parser.addoption("--slow-only-in", type=Path, help="a list of the files whose slow tests run")
     parser.addoption("--shard", metavar="I/N", help="run only part I of N, counted from 1")
+    parser.addoption("--tenth", type=int, help="run only this tenth of the tests, from 0 to 9")
 
 
 def pytest_collection_modifyitems(config, items):
@@ -49,6 +50,8 @@ def pytest_collection_modifyitems(config, items):
         number, count = map(int, shard.split("/"))
         # The tests of a file stay together, because they share their servers.
         leave_out(lambda test: zlib.crc32(file_of(test).encode()) % count != number - 1)
+    if (tenth := config.getoption("--tenth")) is not None:
+        leave_out(lambda test: zlib.crc32(test.encode()) % 10 != tenth)
 
 
 def file_of(test):

@@ -116,6 +116,7 @@ class WindowsPython:
         setup, staged = runpy.run_path(str(ROOT / "setup.py")), sources / "build"
         with chdir(sources):
             setup["stage_sources"](staged)
+        setup["translate"](list(setup["MODULES"]), staged)
         library = self.home / f"libs/python{PYTHON_VERSION.replace('.', '')}.lib"
         for module in setup["MODULES"]:
             path = sources.joinpath(*module.split(".")[1:]).with_suffix(".pyd")
@@ -123,7 +124,7 @@ class WindowsPython:
                 path = sources / "ringlog" / path.relative_to(sources)
             downloads.run(
                 *(COMPILER, "-shared", "-O1", "-DMS_WIN64", "-I", self.home / "include"),
-                *(setup["translate"](module, staged), library, "-o", path),
+                *(setup["c_file"](module, staged), library, "-o", path),
             )
 
 

@@ -1,0 +1,8 @@
+"""The hook for PyInstaller, which finds it through the entry point `pyinstaller40`."""
+
+from pathlib import Path
+
+
+def hook_dirs() -> list[str]:
+    """Return the folders that hold hooks."""
+    return [str(Path(__file__).parent)]
