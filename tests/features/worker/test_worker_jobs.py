@@ -2,6 +2,7 @@
 
 import pytest
 
+from ringlog.client import Admin, BatchProducer, Consumer
 from tests.features.worker.test_worker import Shop
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -55,6 +56,28 @@ def test_batches_store_the_good_values_and_end_with_totals(shop, function, more)
     assert shop.lines("done") == list("01234")
     assert "reached the end: this process acked 5 records, rejected 1 and had 1 failed" in last
     assert "dead-lettered 2 in all" in last
+
+
+@pytest.mark.parametrize(
+    ("function", "totals", "code"),
+    [("charge", (1, -1), 0), ("charge_async", (1, -1), 0), ("charge", (-1, -1), 3)],
+)
+def test_the_processes_of_a_job_fail_only_if_none_has_succeeded(shop, function, totals, code):
+    options = ("--processes=2", "--max-attempts=1", "--until-end")
+    with Admin(shop.address) as admin:
+        admin.create_topic(shop.name, 2)
+        with BatchProducer(shop.address, value_serializer="json") as producer:
+            for partition, total in enumerate(totals):
+                producer.send(shop.name, {"total": total}, partition=partition)
+        # This member stays until both processes have joined, so each gets one record.
+        with Consumer(shop.name, group_id=shop.name, bootstrap_servers=shop.address) as member:
+            until(lambda: len(member.assignment) == 2)
+            with shop.worker(function, *options) as process:
+                until(lambda: len(admin.describe_group(shop.name).members) == 3)
+                member.close()
+                log = log_of(process, code)
+    assert len(set(shop.lines("started"))) == 2
+    assert ("2 of 2 records failed" in log) == bool(code)
 
 
 def test_sigterm_finishes_the_batch_and_says_that_records_are_left(shop):
