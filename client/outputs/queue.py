@@ -84,6 +84,10 @@ class OutputQueue:
         self.is_writer_idle = True
         self.error: BaseException | None = None
         """What has ended the writer, and so ends the run."""
+        self.is_refused = False
+        """Whether an output has been refused since the last commit."""
+        self._refusal: tuple[int, RinglogError] | None = None
+        """When the first of those was refused, and why, until the writer has no more work."""
         self._core = core
         self._wake_writer = wake_writer
         self._clock_ms = clock_ms
@@ -135,6 +139,7 @@ class OutputQueue:
                     self._since_ms = now_ms
                 self._had_running_calls = bool(self._core.backlog.prefetched.in_progress)
                 return work
+        self._refusal = None
         self._end_wait()
         return None
 
@@ -185,6 +190,8 @@ class OutputQueue:
         self._core.in_flight.request_step(sends_acks=True)  # records may wait for these
         del self._taken[: self._count]
         self._most = min(MAX_CALLS, 2 * self._most)
+        self.is_refused = False
+        self._refusal = None
         self._end_wait()
 
     def on_failed(self, failure: Failure, now_ms: int) -> None:
@@ -194,6 +201,9 @@ class OutputQueue:
         obstacle = failure.obstacle
         is_repeated = self._last_failure is not None and self._last_failure.obstacle is obstacle
         self._last_failure = failure
+        if obstacle is Obstacle.OUTPUT_REFUSED:
+            self.is_refused = True
+            self._refusal = self._refusal or (now_ms, failure.error)
         if not self._taken or obstacle is Obstacle.OUTAGE:
             return
         if obstacle is Obstacle.ACKS_REFUSED:
@@ -306,7 +316,7 @@ class OutputQueue:
     def health(self, now_ms: int) -> Health | None:
         """Report a wait that has lasted for `SLOW_MS`, with its monotonic start."""
         if self._since_ms is None or self.waited_ms(now_ms) < SLOW_MS:
-            return None
+            return self._refusal_health(now_ms)
         error = None if self._last_failure is None else self._last_failure.error
         why = "no response" if error is None else error.cause
         hint = (error and error.hint) or "see ringlog doctor"
@@ -316,6 +326,14 @@ class OutputQueue:
             f"the outputs of {len(self._taken) + len(self._queued)} calls are not stored: {why}",
             f"the consumer keeps trying, and uses no attempts; {hint}",
         )
+
+    def _refusal_health(self, now_ms: int) -> Health | None:
+        """Each refusal takes a transaction, so the first dead letters of a backlog come late."""
+        if self._refusal is None or now_ms < self._refusal[0] + SLOW_MS:
+            return None
+        since_ms, error = self._refusal
+        why = f"the outputs are refused, and their records fail: {error.cause}"
+        return Health("waiting", since_ms, why, error.hint)
 
 
 def _places_of(calls: list[Call]) -> list[Place]:

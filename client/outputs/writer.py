@@ -145,8 +145,12 @@ class OutputWriter:
                     self.queue.on_failed(failure, monotonic_ms())
                 dead_letters = group.core.failures.dead_letters.take()
             dead_letter_log.write(dead_letters)
-            if failure is None or failure.obstacle is Obstacle.OUTPUT_REFUSED:
+            if failure is None:
                 failures = 0
+            elif failure.obstacle is Obstacle.OUTPUT_REFUSED:
+                failures = 0
+                if self._log_throttle.count(type(failure.error), monotonic_ms()):
+                    log.warning("an output was refused, so its record fails: %s", failure.error)
             else:
                 failures += 1
                 self._pause_after(failure, failures)

@@ -6,7 +6,7 @@ from ringlog.client.group.acks.in_flight_blocks import Block
 from ringlog.client.group.redelivery.aborted_transactions import Place
 from ringlog.client.health import Health
 
-UNSTORED_HINT = "the member keeps trying, and uses no attempts; see ringlog doctor"
+UNSTORED_HINT = "the member keeps trying; see ringlog doctor"
 
 Row = tuple[Any, ...]
 """The arguments of a producer's `send`."""
@@ -22,6 +22,8 @@ class PendingOutputs(Protocol):
 
     error: BaseException | None
     """What has ended the writer, and so ends the run."""
+    is_refused: bool
+    """Whether an output has been refused since the last commit."""
 
     @property
     def is_full(self) -> bool:

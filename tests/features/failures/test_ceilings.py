@@ -62,6 +62,7 @@ def test_a_bad_release_stops_at_the_ceiling(form, keys, in_deserializer, seconds
     world = outcome(scenario, form, Cut)
     assert (world.letters, world.health.state) == (letters, "waiting")
     assert "NameError: prise" in world.health.why
+    assert "restart" not in world.health.why  # that would give up as many again
 
 
 @pytest.mark.parametrize("keys", [0, 1, 150])
@@ -124,6 +125,26 @@ def test_records_whose_sends_are_refused_stop_at_the_ceiling(broker):
         producer.flush()
         with pytest.raises(EndNotReached, match=f"{CEILING} dead letters in a row"):
             consumer.run(lambda _: producer.send("copies", os.urandom(5_000)), until_end=True)
+
+
+@pytest.mark.usefixtures("low_ceiling")
+@pytest.mark.parametrize("form", ["run", "run_batches"])
+def test_a_stage_whose_outputs_are_refused_stops_at_the_ceiling(broker, form):
+    def function(given):
+        return [value] * len(given) if form == "run_batches" else value
+
+    make_topic(broker.address, TOPIC, 40)
+    with Admin(broker.address) as admin:
+        admin.create_topic("copies", config={"max.message.bytes": 2_048})
+    value = os.urandom(5_000)
+    with member(broker.address, retry_backoff_ms=1, max_attempts=2) as consumer:
+        with pytest.raises(EndNotReached, match=f"{CEILING} dead letters in a row"):
+            getattr(consumer, form)(function, output="copies", until_end=True)
+        value = b"small"
+        getattr(consumer, form)(function, output="copies", until_end=True)
+        stored = len(list(consumer.replay("copies")))
+    with Admin(broker.address) as admin:
+        assert stored + admin.count_dead_letters(TOPIC, GROUP) == 40
 
 
 def test_ten_dead_letters_in_a_row_show_until_a_call_succeeds(broker):

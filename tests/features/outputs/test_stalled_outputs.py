@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from ringlog.client import Consumer, EndNotReached, RinglogError
+from ringlog.client import Consumer, EndNotReached, Output, RinglogError
 from ringlog.client.outputs import queue, writer
 from ringlog.testing import LocalBroker
 from tests.fixtures.waiting import until
@@ -53,6 +53,24 @@ def test_health_and_the_group_name_the_cause(pipeline, monkeypatch):
         failures.clear()
         thread.join()
     until(lambda: described().health == "ok", described)
+
+
+def test_refused_outputs_show_before_the_first_dead_letter(pipeline, monkeypatch, caplog):
+    monkeypatch.setattr(queue, "SLOW_MS", 100)
+    pipeline.fill(2_000)
+    consumer = pipeline.consumer()
+    thread = threading.Thread(
+        target=consumer.run,
+        args=[lambda one: Output(one.value, topic="misspelt")],
+        kwargs={"output": pipeline.sink},
+    )
+    thread.start()
+    try:
+        until(lambda: "their records fail: topic 'misspelt'" in consumer.health().why)
+        until(lambda: "an output was refused" in caplog.text)
+    finally:
+        consumer.close(1)
+        thread.join()
 
 
 def test_no_call_starts_while_a_commit_is_late(pipeline, monkeypatch):
