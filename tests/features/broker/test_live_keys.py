@@ -25,7 +25,8 @@ def drain(broker, group_id, handler=lambda record: None, **options):
         seen.append(record)
         handler(record)
 
-    with consumer_of(broker.address, "t", group_id=group_id, max_attempts=1, **options) as consumer:
+    options |= {"max_attempts": 1, "pause_on_outage": False}
+    with consumer_of(broker.address, "t", group_id=group_id, **options) as consumer:
         consumer.run(handle, until_end=True)
     return seen
 

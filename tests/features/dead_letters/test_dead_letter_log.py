@@ -56,7 +56,7 @@ def dead_letter_entries(caplog):
 
 def run(clients, broker, handle, method="run", records=1, **settings):
     make_topic(broker.address, "t", records=records)
-    settings = {"max_attempts": 2, "retry_backoff_ms": 1, **settings}
+    settings = {"max_attempts": 2, "retry_backoff_ms": 1, "pause_on_outage": False, **settings}
     with clients.consumer(broker.address, "t", group_id="g", **settings) as consumer:
         getattr(consumer, method)(handle, until_end=True)
 
@@ -165,7 +165,8 @@ def test_a_slow_log_handler_does_not_block_the_consumer(broker):
     make_topic(broker.address, "t", records=1)
     logging.getLogger("ringlog.client").addHandler(handler := Mailing(logging.ERROR))
     try:
-        with consumer_of(broker.address, "t", group_id="g", max_attempts=1) as consumer:
+        settings = {"max_attempts": 1, "pause_on_outage": False}
+        with consumer_of(broker.address, "t", group_id="g", **settings) as consumer:
             consumer.run(raising(KeyError()), until_end=True)
     finally:
         logging.getLogger("ringlog.client").removeHandler(handler)
@@ -229,7 +230,7 @@ def test_a_log_handler_that_raises_does_not_end_the_run(clients, broker, capsys,
 def fail_in_asyncio(broker, beside):
     async def main():
         options = {"bootstrap_servers": broker.address, "group_id": "g", "max_attempts": 1}
-        async with AsyncConsumer("t", **options) as consumer:
+        async with AsyncConsumer("t", pause_on_outage=False, **options) as consumer:
             await asyncio.gather(consumer.run(raising(KeyError("totl")), until_end=True), beside())
 
     make_topic(broker.address, "t", records=1)
