@@ -31,7 +31,7 @@ def looks_like_number(cell: str) -> bool:
 def value_among(names: Sequence[str], below: Table) -> str | None:
     """Return a cell of a first row which shows that the row is data, and not a header row."""
     numbers = list(filter(looks_like_number, names))
-    if numbers and not _are_column_labels(names, below):
+    if numbers and not (_are_column_labels(names, below) or _has_named_amounts(names, below)):
         return numbers[0]
     # A header row may come again where two exports were joined.
     rows = [row for row in below if not set(names) <= set(row)]
@@ -62,6 +62,21 @@ def _are_column_labels(names: Sequence[str], below: Table) -> bool:
     return is_plain and labels in counts and labels not in rows
 
 
+def _has_named_amounts(names: Sequence[str], below: Table) -> bool:
+    """Return True if different words stand above amounts. One word may mark a missing amount."""
+    words = {word for word in _above_amounts(names, below) if word[:1].isalpha()}
+    return len(words - _MISSING) > 1
+
+
+def _above_amounts(row: Sequence[str], below: Table) -> list[str]:
+    """Return the cells of a row, in lower case, that have only amounts below them."""
+    return [
+        cell.strip().casefold()
+        for cell, *others in zip(row, *below, strict=False)
+        if len(others) > 1 and all(map(_AMOUNT.fullmatch, others))
+    ]
+
+
 def _are_in_order(periods: Sequence[str]) -> bool:
     """Return False for years that may as well be amounts."""
     if not all(map(str.isdecimal, periods)):
@@ -72,18 +87,24 @@ def _are_in_order(periods: Sequence[str]) -> bool:
 
 def looks_like_units(row: Sequence[str], below: Table) -> bool:
     """Return True if a row has words wherever the rows below it have amounts."""
-    if len(below) < 2 or any(map(looks_like_number, row)):
+    if any(map(looks_like_number, row)):
         return False
-    words = [
-        cell.strip().casefold()
-        for cell, *others in zip(row, *below, strict=False)
-        if all(map(_AMOUNT.fullmatch, others))
-    ]
+    words = _above_amounts(row, below)
     # One word, such as "pending", is data if the row has a label.
     return sum(word not in _MISSING for word in words) > 1 or (any(words) and not row[0])
 
 
 def looks_like_totals(row: Sequence[str]) -> bool:
     """Return True for a row that has a label such as "Total", and a number."""
-    label = next(filter(None, map(str.strip, row)), "")
-    return label.casefold() in _TOTALS and any(re.search(r"\d", cell) for cell in row)
+    return _label(row) in _TOTALS and any(re.search(r"\d", cell) for cell in row)
+
+
+def ends_with_totals(rows: Table) -> bool:
+    """Return True if the last row looks like totals. A label that repeats is a category."""
+    if not rows or not looks_like_totals(rows[-1]):
+        return False
+    return len(rows) == 1 or _label(rows[-2]) != _label(rows[-1])
+
+
+def _label(row: Sequence[str]) -> str:
+    return next(filter(None, map(str.strip, row)), "").casefold()

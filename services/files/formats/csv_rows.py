@@ -21,6 +21,7 @@ from ringlog.client.tables.rows import struct_type
 from ringlog.services.files.blocks import Block
 from ringlog.services.files.folders import CsvHeader, PathField
 from ringlog.services.files.formats.csv_doubts import (
+    ends_with_totals,
     looks_like_number,
     looks_like_totals,
     looks_like_units,
@@ -102,8 +103,11 @@ class CsvReader:
     """`FIRST_ROW`, or the names for an input without a header row, separated by commas."""
     keeps_totals: bool
     prefers_tabs: bool
-    drops_empty_cell: bool
-    """Whether `""` is no row in a file of one column, as releases before 0.13.0 counted."""
+    has_old_rows: bool
+    """Whether the rows must be those that releases before 0.13.0 counted.
+
+    They left out `""` in a file of one column, and joined the rows between two quotes in TSV.
+    """
     is_earlier_job: bool
     """Whether the rows must be those that releases before 0.12.0 counted."""
     check_size: Callable[[int, int], None]
@@ -173,7 +177,7 @@ class CsvReader:
         except RinglogError:
             yield from _as_block(rows)
             raise
-        if rows and looks_like_totals(rows[-1].cells) and not self.keeps_totals:
+        if ends_with_totals([row.cells for row in rows[-2:]]) and not self.keeps_totals:
             number = rows[-1].number
             hint = "remove it, or add --csv-keep-totals if it is data"
             self._doubts[number] = line_error(number, "looks like a row of totals", hint)
@@ -428,7 +432,8 @@ class CsvReader:
     @property
     def _has_loose_quotes(self) -> bool:
         """Databases write TSV without quoting, so a quote in it may be an ordinary character."""
-        return self.separator == "\t" and self.has_quotes and self._width > 1
+        is_tsv = self.separator == "\t" and self._width > 1
+        return is_tsv and self.has_quotes and not self.has_old_rows
 
     def _requoted(self, line: str) -> str:
         """If a line of TSV has all columns, make each quote text that does not enclose a cell."""
@@ -473,6 +478,8 @@ class CsvReader:
                 row = Row(taken[0][0], b"".join(one for _, one in taken).rstrip(b"\r\n"), cells)
                 if len(taken) > 2 and self._has_loose_quotes:
                     self._check_for_joined_rows()
+                elif len(taken) > 1 and self.has_old_rows:
+                    self._doubt_joined_rows()
                 yield row if self._is_row(row) else None
                 taken.clear()
         except csv.Error as error:
@@ -487,11 +494,20 @@ class CsvReader:
             problem = f"has a quote that ends in line {last}, with whole rows in between"
             raise line_error(number, problem, "if quotes are text, add --csv-no-quotes")
 
+    def _doubt_joined_rows(self) -> None:
+        """A doubt lets a job pass over the joined rows that it has stored, but send no new ones."""
+        (number, first), *_, (last_number, last) = self._taken
+        tabs = self._width - 1
+        if self.separator == "\t" and tabs and first.count(b"\t") == last.count(b"\t") == tabs:
+            problem = f"has a quote that ends in line {last_number}, and joins whole rows"
+            hint = 'put each of the two cells in quotes, and write " in it as ""'
+            self._doubts[number] = line_error(number, problem, hint)
+
     def _is_row(self, row: Row) -> bool:
         if any(map(str.strip, row.cells)):
             return True
         # Writers quote an empty cell that is alone in its row, to tell it from a blank line.
-        if len(row.cells) == self._width == 1 and b'"' in row.text and not self.drops_empty_cell:
+        if len(row.cells) == self._width == 1 and b'"' in row.text and not self.has_old_rows:
             return True
         if self._width and row.text.strip():
             self.warn(f"line {row.number} has only empty cells; such rows are not sent")

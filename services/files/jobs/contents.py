@@ -60,10 +60,11 @@ def resume(
         # Release 0.6.0 stored the NULs as part of the first row.
         stream.seek(0)
         return resume(dataclasses.replace(reader, skips_hole=False), stream, stored, ignore)
-    if len(reader.csv_columns) == 1 and not reader.drops_empty_cell:
-        # Positions stored before 0.13.0 do not count the rows that are `""`.
+    if reader.csv_columns and not reader.has_old_rows:
+        # The position may have been stored before 0.13.0.
         stream.seek(0)
-        return resume(dataclasses.replace(reader, drops_empty_cell=True), stream, stored, ignore)
+        with suppress(*UNREADABLE):  # those releases could not read this file, so it is another
+            return resume(dataclasses.replace(reader, has_old_rows=True), stream, stored, ignore)
     return None
 
 
@@ -127,9 +128,12 @@ class Contents:
                 position = advanced(position, block, is_parquet=resumed.is_parquet)
             return position
 
-    def _head(self, file: Snapshot, header: CsvHeader | None) -> int | None:
+    def _head(
+        self, file: Snapshot, header: CsvHeader | None, *, has_old_rows: bool = False
+    ) -> int | None:
         """Return a checksum of the first row, or None if that is unfinished or unreadable."""
         with suppress(*UNREADABLE), self._opened(file, header) as (reader, stream):
+            reader.has_old_rows = has_old_rows
             if not reader.is_parquet(stream):
                 block = next(reader.rows(stream, ignore).blocks, None)
                 return None if block is None or reader.has_open_end else zlib.crc32(block.rows[0])

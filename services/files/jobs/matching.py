@@ -306,7 +306,10 @@ class _Matching:
     def _begins_with(self, task: Task, part: str) -> bool:
         state = self._states[part]
         heads = {state.head, self._contents.head(task.file, state.header)}
-        if len(heads) > 1 and None not in heads:
+        is_other = len(heads) > 1 and None not in heads
+        if is_other and state.head != self._contents.head(
+            task.file, state.header, has_old_rows=True
+        ):
             return False
         try:
             return self._contents.begins_with(task.file, self._positions[part])

@@ -32,6 +32,8 @@ def table_of(target):
         "id,closed\nA,open\n" + "B,2024-03-04\n" * 9,
         "id,price\nA,pending\n" + "B,1.5\n" * 9,
         "who,Tea\nann,Tea\nben,\n",
+        "onset,duration,0,1\n0.0,0.35,a,2\n1.0,0.35,b,2\n",
+        "age,type,count\n65+,Deaths,3\nTotal,Visits,9\nTotal,Deaths,5\n",
     ],
 )
 def test_each_cell_is_kept(target, text):
@@ -79,16 +81,36 @@ def test_tsv_keeps_its_rows_with_or_without_quoting(target, monkeypatch, is_quot
     assert table_of(target) == table
 
 
-def test_a_job_continues_a_position_that_does_not_count_empty_cells(target):
-    position = Position(
-        rows=2,
-        records=2,
-        checksum=zlib.crc32(b"n1\n2\n"),
-        file=FileState(name="a.csv", format=JobFormat(form="csv")),
-    )
+@pytest.mark.parametrize("first", ["1,pending,pending", "1,NA,null", "1,inf,-inf", "1,\\N,open"])
+def test_words_for_missing_amounts_make_no_header_row(target, first):
+    assert "--columns" in target.produce(append("a.csv", f"{first}\n2,5,7\n3,6,8\n"), code=2)
+
+
+def store_two_rows(target, name, checksum, head=None):
+    """Store two records and their job's position as release 0.12.0 did."""
+    state = FileState(name=name, head=head, format=JobFormat(form="csv"))
+    position = Position(rows=2, records=2, checksum=checksum, file=state)
     with Admin(target.address) as admin, BatchProducer(target.address) as producer:
         prepare_topic(admin, target.topic)
-        producer.send(f"{target.topic}.ringlog-jobs", value_of(position), "nightly/a.csv")
-        producer.send_many(target.topic, ['{"n":"1"}', '{"n":"2"}'])
+        producer.send(f"{target.topic}.ringlog-jobs", value_of(position), f"nightly/{name}")
+        producer.send_many(target.topic, ["1", "2"])
+
+
+def test_a_job_continues_a_position_that_does_not_count_empty_cells(target):
+    store_two_rows(target, "a.csv", zlib.crc32(b"n1\n2\n"))
     target.job(append("a.csv", 'n\n1\n""\n2\n3\n'))
-    assert table_of(target) == [["n"], ["1"], ["2"], ["3"]]
+    assert target.values() == [1, 2, {"n": "3"}]
+
+
+def test_a_job_continues_after_joined_rows_and_joins_no_more(target):
+    joined = b'1\t"Nordic\t1\n2\tx\t2\n3\t27"\t3'
+    stored = joined + b"\n4\tx\t4\n"
+    store_two_rows(target, "a.tsv", zlib.crc32(b"a\nb\nc" + stored), zlib.crc32(joined))
+    target.job(append("a.tsv", b"a\tb\tc\n" + stored + b"5\tx\t5\n"))
+    assert "joins whole rows" in target.job(append("a.tsv", '6\t"A\t6\n7\t9"\t7\n'), code=2)
+    assert target.values() == [1, 2, {"a": "5", "b": "x", "c": "5"}]
+
+
+def test_a_rewritten_tsv_file_is_not_blamed_for_its_stray_quote(target):
+    store_two_rows(target, "a.tsv", 7)
+    assert "rewritten" in target.job(append("a.tsv", 'a\tb\n1\t"A" side\n2\tx\n'), code=2)

@@ -58,6 +58,11 @@ def test_a_count_is_exact_or_a_close_upper_bound(seed, steps):
             assert tally.first_record(start, end, ANYONE) == is_record.index(True, start)
 
 
+def test_a_count_from_before_the_log_was_opened_is_a_bound():
+    assert Tally(5).count(4, 9, ANYONE) == (5, False)
+    assert Tally(5).count(5, 9, ANYONE) == (4, True)
+
+
 def test_arrival_times_stay_close_and_few():
     rng, arrivals, times_ms = random.Random(1), Arrivals(), [0]
     arrivals.note(0, 0)
