@@ -11,7 +11,9 @@ PINNED = Path(__file__).with_name("piped_0_9_0.txt")
 NEW_FIELDS = (
     r', "(unfinished|is_lag_exact|lag_seconds|catch_up_seconds)": [^,}]+'
     r'|(?<="remote_bytes": 0), "records": \d+'
+    r'|, "pause": null|, "outputs": \[\]'
 )
+NEW_MESSAGES = r"mail (would|will) get \d+ records again.*\n"
 VARYING = {
     r"\d{4}-\d\d-\d\d \d\d:\d\d:\d\d": "YYYY-MM-DD hh:mm:ss",
     r"\b1\d{12}\b": "0",
@@ -26,7 +28,7 @@ def transcript(piped, address, commands):
         text += f"$ {line}\n{out}--- standard error\n{err}--- exit code {code}\n"
     text = text.replace(f" -b {address}", "")  # a suggested command has gained its options
     text = text.replace(', "gaps": []', "")  # a new field, which scripts can ignore
-    text = re.sub(NEW_FIELDS, "", text)
+    text = re.sub(f"{NEW_FIELDS}|{NEW_MESSAGES}", "", text)
     for pattern, fixed in VARYING.items():
         text = re.sub(pattern, fixed, text)
     return text

@@ -142,7 +142,7 @@ def test_dead_letters_stay_accessible_after_the_group_is_deleted() -> None:
     harness = AdminHarness()
     make_dead_letters(harness, 3, letters="letters")
     harness.run(harness.calls.delete_group(GROUP))
-    assert redriven(harness) == 3
+    assert harness.run(harness.calls.redrive(TOPIC, GROUP, only_this_group=False)).redriven == 3
     assert all(row.redriven for row in harness.run(harness.calls.list_dead_letters(TOPIC, GROUP)))
     assert harness.run(harness.calls.purge_dead_letters(TOPIC, GROUP)) == 3
 

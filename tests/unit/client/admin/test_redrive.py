@@ -94,7 +94,7 @@ def test_redrive_progress_is_kept_while_the_dead_letter_topic_exists() -> None:
     harness.bench.advance(2 * EXPIRY_INTERVAL_MS)
     with pytest.raises(UnknownGroup):
         described(harness.bench, GROUP)
-    assert redrive(harness) == (1, 0, 2)
+    assert redrive(harness, only_this_group=False) == (1, 0, 2)
     harness.run(harness.calls.delete_topic(f"{TOPIC}.{GROUP}.dlq"))
     harness.bench.advance(2 * EXPIRY_INTERVAL_MS)
     with pytest.raises(UnknownGroup):
