@@ -189,6 +189,20 @@ def test_a_new_record_gets_its_whole_backoff_after_old_dead_letters():
     assert world.dead == list(range(4, 120, 10))
 
 
+def test_old_evidence_hurries_no_retry():
+    """Record 31 has waited behind another error, so fresh evidence would leave it no delay."""
+    failed_s = []
+
+    def error(number, now_s):
+        if number == 31:
+            failed_s.append(now_s)
+            return KeyError() if now_s < failed_s[0] + 2 else None
+        return {4: KeyError(), 14: KeyError(), 24: KeyError(), 30: ValueError()}.get(number)
+
+    scenario = Scenario(33, error, keys=1, sent_at_s=lambda at: 400 * (at >= 30), patience_s=500)
+    assert outcome(scenario).dead == [4, 14, 24, 30]
+
+
 def test_a_lone_connection_error_holds_its_key_for_a_moment():
     failing = set(range(5, 100, 10))
 
