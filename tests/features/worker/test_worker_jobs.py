@@ -120,7 +120,7 @@ def test_a_record_cannot_forge_lines_or_escapes(shop):
         module.write("import logging\n")
         module.write("logging.getLogger('ringlog').addHandler(logging.StreamHandler())\n")
     shop.send("\x1b[31mred\nFORGED\rFORGED\u2028FORGED")
-    with shop.worker("quote", "--max-attempts=1", "--until-end") as process:
+    with shop.worker("quote", "--max-attempts=1", "--until-end", "--no-pause-on-outage") as process:
         log = log_of(process)
     assert "\\x1b[31mred" in log
     assert "\x1b" not in log
