@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from ringlog import speedups
-from ringlog.client import Admin, BatchProducer, Consumer, Record
+from ringlog.client import Admin, BatchProducer, Consumer, InvalidArgument, Record
 from ringlog.client.consumer.time_slices import time_slice
 from ringlog.client.group.acks.in_flight_blocks import Block
 from ringlog.storage.records.codec import decode_records, encode_batch
@@ -44,6 +44,7 @@ def test_sends(broker, serializer, value):
         headers = {"trace": "id"}
         assert_few_calls(lambda: [producer.send("t", value, "key", headers) for _ in ROWS])
         assert_few_calls(lambda: [producer.send("t", value, timestamp_ms=2**40) for _ in ROWS])
+        assert_few_calls(lambda: [producer.send("t", value, number) for number in ROWS])
         assert_few_calls(lambda: producer.send_many("t", [value] * COUNT, [b"key"] * COUNT))
 
 
@@ -60,3 +61,17 @@ def test_acks(broker):
         consumer._in_flight.last = block
         assert_few_calls(lambda: [consumer.ack(Record(*where, offset)) for offset in ROWS])
     assert all(block.marks)
+
+
+def test_int_key_is_its_text_and_int_value_is_refused(broker):
+    keys = [0, -7, 2**70]
+    with Admin(broker.address) as admin:
+        admin.create_topic("t", partitions=1)
+    with BatchProducer(broker.address) as producer:
+        for key in keys:
+            producer.send("t", b"", key)
+        for value, key in (7, None), (b"", True):
+            with pytest.raises(InvalidArgument, match="unsupported type"):
+                producer.send("t", value, key)
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        assert [one.key for one in consumer.replay("t")] == [b"%d" % key for key in keys]
