@@ -6,6 +6,7 @@ refuses NaN, and reads the first object of each class back.
 """
 # ruff: noqa: ANN401  values can be anything
 
+import dataclasses
 import json
 import math
 import sys
@@ -19,7 +20,7 @@ from uuid import UUID
 import msgspec
 
 from ringlog.client.values.mapped_objects import without_relationships
-from ringlog.client.values.models import attributes_in_model, converter, spells_nan
+from ringlog.client.values.models import MASK, attributes_in_model, converter, spells_nan
 from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
 from ringlog.client.values.typed_values import own_decoder, to_builtins
 from ringlog.client.values.unions import has_similar_classes
@@ -27,6 +28,7 @@ from ringlog.client.values.value_comparison import MAX_CLASSES, ReadBack, field_
 from ringlog.client.values.value_types import is_pydantic
 
 _SCALARS = (bytes, date, datetime, time, timedelta, Decimal, UUID, msgspec.UnsetType)
+_MASK_BYTES = MASK.encode()
 
 encode_plain = msgspec.json.Encoder().encode
 
@@ -51,6 +53,8 @@ class JsonWriter:
         """For `is_plain`: the classes that `encode_plain` can take without a further check."""
         self._models: dict[type, Callable[[object], bytes]] = {}
         """The encoders of the pydantic classes that have been checked."""
+        self._beside_models: dict[type, tuple[()]] = dict.fromkeys(_SCALARS, ())
+        """The classes that `_encode_with_models` can take. Its hook looks inside the models."""
         self._standard = json.JSONEncoder(allow_nan=False, default=self._to_plain)
 
     def write(self, value: object) -> bytes:
@@ -60,6 +64,10 @@ class JsonWriter:
             if encode_model is None:
                 if is_plain(value, self.attributes_of):
                     return encode_plain(value)
+                if is_plain(value, self._beside_models.get):
+                    data = _encode_with_models(value)
+                    if data.find(_MASK_BYTES) < 0:  # a field's serializer may return a secret
+                        return data
             elif is_plain(value, attributes_in_model):
                 return encode_model(value)
         except (TypeError, ValueError):
@@ -143,9 +151,12 @@ class JsonWriter:
             self._models.clear()
             self._attributes.clear()
             self._attributes.update(dict.fromkeys(_SCALARS, ()))
+            self._beside_models = dict.fromkeys(_SCALARS, ())
         if is_pydantic(cls):
             if not has_similar_classes(cls):  # or else each value is read back
                 self._models[cls] = converter(cls).plain_to_json
+                if not dataclasses.is_dataclass(cls):  # msgspec calls no hook for those
+                    self._beside_models[cls] = ()
             self._attributes[cls] = None  # msgspec would ignore the aliases of a pydantic dataclass
         elif issubclass(cls, Enum):
             self._attributes[cls] = ("_value_",)
@@ -159,6 +170,19 @@ SHARED_WRITER = JsonWriter()
 
 def _no_classes(_cls: type) -> None:
     return None
+
+
+def _plain_model(model: object) -> object:
+    """Return the JSON form of a model. Raises ValueError if it needs the full conversion."""
+    cls: type = type(model)
+    if is_plain(model, attributes_in_model):
+        fields = converter(cls).plain_to_builtins(model)
+        if is_plain(fields, _no_classes):
+            return fields
+    raise ValueError("the model is not plain")
+
+
+_encode_with_models = msgspec.json.Encoder(enc_hook=_plain_model).encode
 
 
 def _classes_in(value: object) -> Iterator[type]:
