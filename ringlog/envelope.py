@@ -4,8 +4,8 @@ An envelope travels as a CloudEvents 1.0 event in the binary content mode of the
 attributes are `ce_*` headers, and the record's value is the payload alone.
 """
 
+import os
 import time
-import uuid
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
@@ -23,12 +23,23 @@ _SPEC_VERSION = "1.0"
 _REQUIRED = ("ce_specversion", "ce_id", "ce_source", "ce_type")
 _RESERVED = frozenset({*_REQUIRED, "ce_time", "ce_dataversion"})
 _CONTENT_TYPE, _JSON, _BINARY = "content-type", "application/json", "application/octet-stream"
+_BYTES = (bytes, bytearray, memoryview)
+_NUMBERS = (int, float)
+_UUID_VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 _CHECKING_WRITER = JsonWriter(check_every_value=True)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
 _MILLISECOND = timedelta(milliseconds=1)
 _END_OF_9999_MS = 253_402_300_800_000
 _LIKE_SECONDS = (1e9, 1e10)
 """As seconds these are the years 2001 to 2286, and as milliseconds the first months of 1970."""
+
+
+def _new_id() -> str:
+    """Return what `str(uuid.uuid4())` does, without the cost of a `UUID` object."""
+    digits = os.urandom(16).hex()
+    variant = _UUID_VARIANTS[digits[16]]
+    return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
 
 
 class Message(TypedDict):
@@ -48,7 +59,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
         received = Envelope.from_record(record)
     """
 
-    id: str = msgspec.field(default_factory=lambda: str(uuid.uuid4()))
+    id: str = msgspec.field(default_factory=_new_id)
     """Identifies the message among those of its `source`. Keep it when you send a message again."""
     timestamp: float = msgspec.field(default_factory=lambda: time.time_ns() // 1000 / 1000)
     """Unix time in milliseconds. It is sent with a precision of one microsecond."""
@@ -68,7 +79,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
             if not (isinstance(value := getattr(self, name), str) and value):
                 raise InvalidArgument(f"the envelope's {name} is {value!r}, not a non-empty string")
         timestamp: object = self.timestamp
-        if not (isinstance(timestamp, int | float) and abs(timestamp) < _END_OF_9999_MS):
+        if not (isinstance(timestamp, _NUMBERS) and abs(timestamp) < _END_OF_9999_MS):
             raise InvalidArgument(
                 f"the envelope's timestamp is {timestamp!r}, not a Unix time in milliseconds",
                 hint="pass time.time() * 1000, or omit it",
@@ -123,12 +134,12 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
             InvalidArgument: A header has an unsupported type, or the name of an attribute.
             SerializationFailed: The payload cannot be encoded as JSON.
         """
-        if reserved := _RESERVED.intersection(self.headers):
+        if self.headers and (reserved := _RESERVED.intersection(self.headers)):
             raise InvalidArgument(
                 f"the header {min(reserved)!r} is reserved",
                 hint="set the corresponding field of the envelope instead",
             )
-        is_binary = isinstance(self.payload, bytes | bytearray | memoryview)
+        is_binary = isinstance(self.payload, _BYTES)
         writer = _CHECKING_WRITER if check_every_value else SHARED_WRITER
         try:
             value = bytes(self.payload) if is_binary else writer.write(self.payload)
@@ -137,18 +148,19 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
                 f"the payload cannot be encoded as JSON: {error}",
                 hint="use dicts, lists, strings, numbers, dataclasses and models, or pass bytes",
             ) from error
-        headers = {
+        sent_at = _NAIVE_EPOCH + timedelta(0, 0, 0, self.timestamp)  # a keyword is slower
+        headers: dict[str, str | bytes | None] = {
             "ce_specversion": _SPEC_VERSION,
             "ce_id": self.id,
             "ce_source": self.source,
             "ce_type": self.type,
-            "ce_time": (_EPOCH + self.timestamp * _MILLISECOND).isoformat()[:-6] + "Z",
+            "ce_time": sent_at.isoformat() + "Z",
             "ce_dataversion": self.version,
             _CONTENT_TYPE: _BINARY if is_binary else _JSON,
-            **self.headers,
         }
-        texts = {name: str(one) if isinstance(one, int) else one for name, one in headers.items()}
-        return Message(value=value, headers=to_headers(texts))
+        for name, one in self.headers.items():
+            headers[name] = str(one) if isinstance(one, int) else one
+        return {"value": value, "headers": to_headers(headers)}
 
     @classmethod
     def from_record(cls, record: Record, payload_type: object = Any) -> Self:

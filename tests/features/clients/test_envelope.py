@@ -1,9 +1,11 @@
 """`Envelope` and its CloudEvents headers."""
 
 import json
+import random
 import time
 import uuid
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 
 import msgspec
 import pytest
@@ -178,3 +180,21 @@ def test_a_timestamp_in_seconds_is_refused_but_a_time_in_1970_can_be_read():
     sent = Envelope.from_dict({"source": "shop", "type": "old", "timestamp": 1_700_000})
     assert sent.timestamp == 1_700_000_000
     assert Envelope.from_record(Record(**sent.to_message())) == sent
+
+
+def test_default_id_is_what_the_uuid_module_makes_of_the_same_bytes(monkeypatch):
+    rng = random.Random(1)
+    for _ in range(200):
+        data = rng.randbytes(16)
+        with monkeypatch.context() as patch:
+            patch.setattr("os.urandom", lambda _size, data=data: data)
+            assert envelope().id == str(uuid.uuid4())
+
+
+def test_time_is_rounded_to_the_nearest_microsecond():
+    rng = random.Random(1)
+    times = [0, -1.5, 1_700_000_000_000, *(rng.uniform(1e10, 1e13) for _ in range(2000))]
+    for time_ms in times:
+        exact = datetime(1970, 1, 1, tzinfo=UTC) + time_ms * timedelta(milliseconds=1)
+        headers = dict(envelope(timestamp=time_ms).to_message()["headers"])
+        assert headers["ce_time"].decode() == exact.isoformat().replace("+00:00", "Z")
