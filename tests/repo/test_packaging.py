@@ -194,6 +194,13 @@ print(f"{alone:.3f} {time.process_time() - began:.3f}", *sorted(unwanted & set(s
 """
 
 
+def test_producer_imports_neither_the_consumer_nor_the_file_layer() -> None:
+    program = "import sys; from ringlog.client import BatchProducer; print(*sys.modules)"
+    loaded = run(sys.executable, "-c", program, cwd=ROOT).split()
+    unwanted = {"client.consumer", "client.fetch", "client.group.acks", "storage.fs.local"}
+    assert unwanted.isdisjoint(name.removeprefix("ringlog.") for name in loaded)
+
+
 def test_client_import_is_fast_and_loads_no_server_modules() -> None:
     # kazoo must be installed, or this test could not detect an accidental import.
     assert importlib.util.find_spec("kazoo") is not None

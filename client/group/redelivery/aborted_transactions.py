@@ -13,12 +13,11 @@ An abort takes effect when the application next asks for records. Until then it 
 the records itself, or ack them in another transaction. The caller holds the consumer's lock.
 """
 
-import enum
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
-from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.abort_causes import Abort, Fault
 from ringlog.client.group.acks.in_flight import InFlightRecords
 from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
 from ringlog.client.group.assigned_partition import AssignedPartition
@@ -28,31 +27,6 @@ from ringlog.storage.types import TopicPartition
 
 Place = tuple[Block, int]
 """One delivery of a record: its block and its offset."""
-
-
-class Fault(enum.Enum):
-    """What the cause of an abort says about the transaction's records."""
-
-    NONE = enum.auto()
-    """An outage, a rebalance, an operator or another producer."""
-    INTERRUPTED = enum.auto()
-    """Ctrl-C or a cancellation. Like NONE, but `run` has its own rules for it."""
-    SLOW = enum.auto()
-    """The block took too long. A record is blamed only if that happens to it twice."""
-    RECORD = enum.auto()
-    """The block raised an exception, or the broker refused a send."""
-
-
-class Abort(NamedTuple):
-    """Why a transaction did not commit, or is not known to have."""
-
-    reason: str
-    fault: Fault = Fault.NONE
-    is_in_doubt: bool = False
-    """Whether the group may have finished the records or given them to another member."""
-    has_acks: bool = False
-    fatal: RinglogError | None = None
-    """The error that every later transaction of the producer would get too."""
 
 
 class Suspects(NamedTuple):

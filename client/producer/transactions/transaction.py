@@ -29,8 +29,8 @@ from ringlog.client.errors import (
     UnknownTransaction,
     own_copy,
 )
+from ringlog.client.group.abort_causes import Abort, Fault
 from ringlog.client.group.failure_reasons import reason_of
-from ringlog.client.group.redelivery.aborted_transactions import Abort, Fault
 from ringlog.client.network.engine import monotonic_ms, new_rng
 from ringlog.client.network.operations import Operation, RunCallback, SendRequests
 from ringlog.client.network.requests import AtLeader
