@@ -422,7 +422,7 @@ class RedriveResult(msgspec.Struct, frozen=True):
     stopped: str = ""
     """Why the redrive stopped early. Empty if it completed."""
     refused: int = 0
-    """The number not sent back because the source topic cannot accept them."""
+    """The number not sent back because the topic cannot accept them, or they are outdated."""
     why: str = ""
     """The reason and a hint for the first record counted in `refused`."""
     duplicates: int = 0

@@ -4,6 +4,9 @@ A rewound group fails on a record again, and on the copies of earlier redrives. 
 dead letter. A redrive sends one of them, and acks all of them in one request, so that an
 interruption cannot leave one to be sent later. If some of them were corrected, the value is that of
 the latest correction.
+
+A rewind also turns a corrected copy into a dead letter, without a failure. If the original then
+succeeds, that dead letter is *spare*: sending it would count the record twice.
 """
 
 import hashlib
@@ -11,6 +14,7 @@ import hashlib
 import msgspec
 from msgspec import structs
 
+from ringlog.client.group.dead_letters import KEPT_CORRECTION
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.record import Record, first_appearance
 from ringlog.storage.records.one_group import CORRECTS
@@ -44,6 +48,8 @@ class RepeatedLetters:
         self._repeats: dict[int, list[int]] = {}
         self._corrections: dict[int, DeadLetter] = {}
         """The latest corrected copy of a record, by the offset of its first dead letter."""
+        self._kept: set[int] = set()
+        """The corrections that a rewind has made dead letters."""
 
     def add(self, letter: DeadLetter) -> None:
         """Note a pending dead letter. Call this in offset order."""
@@ -61,6 +67,12 @@ class RepeatedLetters:
         is_correction = CORRECTS in dict(letter.headers)
         if is_correction and letter.offset >= self._corrections.get(first, letter).offset:
             self._corrections[first] = letter
+        if is_correction and letter.reason == KEPT_CORRECTION:
+            self._kept.add(offset)
+
+    def is_spare(self, letter: DeadLetter) -> bool:
+        """Return True if a rewind has kept this correction, but its record has not failed."""
+        return self._kept.issuperset(self.offsets_of(letter))
 
     def corrected(self, letter: DeadLetter) -> DeadLetter:
         """Return the record's latest correction in the place of this dead letter, if it has one."""

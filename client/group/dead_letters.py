@@ -30,7 +30,8 @@ from ringlog.storage.records.one_group import (
 
 AUTO = "auto"
 VISIBILITY_CHECKS = 100
-KEPT_CORRECTION = "a rewind has repeated the record that this corrects; a redrive sends this value"
+KEPT_CORRECTION = "a rewind has repeated the record that this corrects"
+"""A redrive knows such a dead letter by this stored reason, so it must not be reworded."""
 
 
 def is_for_other_group(

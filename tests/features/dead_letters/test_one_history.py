@@ -127,6 +127,26 @@ def test_a_rewind_keeps_a_correction(shop, group_mode):
         assert shop.work([2]) == [20]
 
 
+@pytest.mark.parametrize("is_wanted", [False, True])
+def test_a_correction_is_not_redriven_after_its_original_has_succeeded(shop, is_wanted):
+    shop.admin.create_topic("t")
+    shop.send([10, 2, 30])
+    shop.work([2])
+    shop.admin.resend_dead_letter("t", "g", 0, 1, "20")
+    assert shop.work([2]) == [20]
+    shop.reset(0)
+    assert shop.work() == [2, 10, 30]
+    result = shop.admin.redrive("t", "g")
+    assert (result.redriven, result.refused) == (0, 1)
+    assert "ringlog dlq discard t g --record 0@3" in result.why
+    if is_wanted:
+        shop.admin.resend_dead_letter("t", "g", 0, 3, "20")
+    else:
+        shop.admin.discard_dead_letters("t", "g")
+    assert shop.work() == ([20] if is_wanted else [])
+    assert shop.admin.redrive("t", "g").refused == 0
+
+
 def test_a_redrive_that_nobody_would_get_is_refused(shop):
     shop.admin.create_topic("t")
     shop.send(ALL)
