@@ -16,8 +16,10 @@ from ringlog.client import (
     GroupNotEmpty,
     InvalidRequest,
     Output,
+    RinglogError,
     UnknownGroup,
 )
+from ringlog.client.group.failures.pause import OUTAGE_BUDGET, Pause
 from ringlog.testing import LocalBroker
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
@@ -59,6 +61,11 @@ def test_a_pause_waits_for_the_running_call_and_allows_an_exact_reset(tmp_path, 
             assert is_running.wait(30)
             pausing = pool.submit(admin.pause_group, GROUP, reason="wrong prices")
             until(lambda: "wrong prices" in consumer.health().why)
+            with (
+                Admin(address, request_timeout_ms=1_000) as hasty,
+                pytest.raises(RinglogError, match="still be processing"),
+            ):
+                hasty.reset_group(GROUP, TOPIC, "earliest")
             assert not pausing.done()
         finally:
             may_finish.set()
@@ -119,6 +126,16 @@ def test_resume_lets_failing_records_use_their_attempts(tmp_path):
         assert admin.count_dead_letters(TOPIC, GROUP) == 0
         admin.resume_group(GROUP)
         until(lambda: admin.count_dead_letters(TOPIC, GROUP))
+
+
+def test_each_resume_lets_twice_as_many_records_through():
+    pause, passed = Pause(60_000), []
+    for _ in range(3):
+        pause.is_renewable = True
+        pause.start("paused", 0, 0)
+        pause.expire_now()
+        passed.append(sum(pause.may_give_up(one, 0, 0, is_outage=True) for one in range(1_000)))
+    assert passed == [OUTAGE_BUDGET, 3 * OUTAGE_BUDGET, 7 * OUTAGE_BUDGET]
 
 
 def test_a_kafka_member_prevents_a_pause_and_cannot_join_during_one():

@@ -104,6 +104,16 @@ def test_a_retention_that_was_set_deletes_the_group_even_if_it_equals_the_defaul
     assert "deleted group 'billing'" in caplog.text
 
 
+def test_a_paused_group_is_not_deleted_until_it_is_resumed():
+    bench, _, _ = start(group_offsets_retention_ms=7 * g.DAY_MS)
+    visit(bench, offset=5)
+    for action, left in ((ga.PAUSE, [GROUP]), (ga.RESUME, [])):
+        request = ga.PauseGroupRequest(GROUP, action)
+        bench.request(m.ApiKey.PAUSE_GROUP, request, ga.PauseGroupResponse)
+        pass_days(bench, 8)
+        assert list(idleness(bench)) == left
+
+
 def test_an_idle_group_goes_with_its_topic_unless_that_is_created_again(caplog):
     bench, _, _ = start()
     visit(bench, offset=5)
