@@ -230,7 +230,10 @@ class GroupInfo(msgspec.Struct, frozen=True):
     share_auto_offset_reset: str = ""
     """Where Kafka's share consumers start: `earliest` or `latest`. Empty if it does not apply."""
     catch_up_seconds: float = -1
-    """When the lag will be gone, at the rate of the last half minute. -1 if it is not shrinking."""
+    """When the lag will be gone, at the rate of the last half minute.
+
+    It is -1 if the lag is not shrinking, or if the group is waiting or stuck, as during a pause.
+    """
     pause: GroupPause | None = None
     """Set while an operator has paused the group."""
 
