@@ -302,9 +302,13 @@ class TransactionCoordinator:
     async def abort(self, request: wire.AbortTransactionRequest) -> wire.AbortTransactionResponse:
         """Abort an open transaction."""
         name = request.transactional_id
-        was_open = await self._confirmed(
-            lambda: self._state_of(name).state == OPEN and bool(self._abort(name))
-        )
+
+        def abort_if_meant() -> bool:
+            state = self._state_of(name)
+            is_meant = request.began_ms in {None, state.began_ms}
+            return state.state == OPEN and is_meant and bool(self._abort(name))
+
+        was_open = await self._confirmed(abort_if_meant)
         await self._wait_until_finished(name)
         return wire.AbortTransactionResponse(was_open)
 

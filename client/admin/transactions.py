@@ -10,7 +10,7 @@ from ringlog.client.network.operations import SendRequests, Steps
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import transactions as wire
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, coordinator_partition
-from ringlog.client.runtime.config import check_text
+from ringlog.client.runtime.config import check_number, check_text
 
 
 class TransactionInfo(msgspec.Struct, frozen=True):
@@ -34,6 +34,8 @@ class TransactionInfo(msgspec.Struct, frozen=True):
     """The producer id, as `ringlog log dump` shows it."""
     producer_epoch: int
     """The producer's current epoch."""
+    began_ms: int = -1
+    """The Unix time in milliseconds at which an unfinished transaction began, or -1."""
 
     @classmethod
     def of(cls, row: wire.TransactionDescription) -> Self:
@@ -41,6 +43,7 @@ class TransactionInfo(msgspec.Struct, frozen=True):
         return cls(
             *(row.transactional_id, row.state, row.age_ms, row.timeout_ms),
             *(tuple(row.partitions), tuple(row.groups), row.producer_id, row.producer_epoch),
+            row.began_ms,
         )
 
 
@@ -64,11 +67,15 @@ class TransactionCalls(Calls):
         rows = [TransactionInfo.of(row) for some in found for row in some]
         return sorted(rows, key=lambda row: (-row.age_ms, row.transactional_id))
 
-    def abort_transaction(self, transactional_id: str) -> Steps[bool]:
+    def abort_transaction(
+        self, transactional_id: str, *, began_ms: int | None = None
+    ) -> Steps[bool]:
         """Implement `Admin.abort_transaction`."""
         name = check_text("transactional_id", transactional_id)
+        if began_ms is not None:
+            began_ms = check_number("began_ms", began_ms, -1, 2**63 - 1)
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(name))
-        response = yield from self._ask(route, wire.AbortTransactionRequest(name))
+        response = yield from self._ask(route, wire.AbortTransactionRequest(name, began_ms))
         if isinstance(response.error, UnknownTopic | UnknownTransaction):
             raise UnknownTransaction(
                 f"transactional id {name!r} is unknown",

@@ -155,6 +155,8 @@ class AbortTransactionRequest(Message):
     """Abort an id's open transaction, as if it had timed out."""
 
     transactional_id: str
+    began_ms: Int64 | None = None
+    """If set, abort only the transaction that began at this time."""
 
 
 class AbortTransactionResponse(Message):

@@ -7,6 +7,7 @@ route needs a session (see `logins`), and uses only the clients of that session.
 """
 
 import logging
+import re
 import secrets
 import ssl
 import threading
@@ -51,6 +52,7 @@ log = logging.getLogger("ringlog.console")
 View = Callable[[Visit], Response]
 Action = Callable[[Visit], Outcome]
 
+_FORCE_OPTION = r"add --force \(force=True\)"
 _RESPONSE_HEADERS = [
     (
         "Content-Security-Policy",
@@ -91,6 +93,8 @@ _ROUTES: tuple[tuple[str, View, Action | None], ...] = (
     ("/topics/{topic}/delete", topics.delete_form, topics.delete),
     ("/groups", groups.listing, None),
     ("/groups/{group}", groups.detail, None),
+    ("/groups/{group}/pause", groups.pause_form, groups.pause),
+    ("/groups/{group}/resume", groups.pause_form, groups.resume),
     ("/groups/{group}/reset", groups.reset_form, groups.reset),
     ("/groups/{group}/delete", groups.delete_form, groups.delete),
     ("/transactions", transactions.listing, transactions.abort),
@@ -190,6 +194,8 @@ def _act(action: Action, view: View, visit: Visit, client: str) -> Response:
         outcome = action(visit)
     except RinglogError as error:
         log.info("%s: %s failed: %s", client, visible(visit.path), visible(error.cause))
+        # The hint is written for programs and commands. A form has a box for this option.
+        error.hint = re.sub(_FORCE_OPTION, "tick the box that forces it", error.hint)
         visit.error = error
         return _show(view, visit)
     log.info("%s: %s", client, visible(outcome.text))

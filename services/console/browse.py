@@ -13,7 +13,7 @@ from ringlog.client import Consumer, DeadlineExceeded, Record, TopicPartition
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.topic_info import PartitionInfo
-from ringlog.services.console.payloads import Payload, contains, one_line, payload
+from ringlog.services.console.payloads import Payload, contains, is_key, one_line, payload
 
 PAGE_RECORDS = 25
 PREVIEW_LENGTH = 2048
@@ -51,7 +51,7 @@ class RecordPage(NamedTuple):
 class Filter(NamedTuple):
     """Which records are selected. Pages, searches and downloads share this test."""
 
-    key: bytes = b""
+    key: str = ""
     text: str = ""
     """Case-folded."""
     since_ms: int | None = None
@@ -59,7 +59,7 @@ class Filter(NamedTuple):
     def accepts(self, stored: Record, shown: Record) -> bool:
         """Test a record, given as it is stored and as it is decoded for display."""
         return (
-            (not self.key or self.key in {stored.key, shown.key})
+            (not self.key or any(is_key(one, self.key) for one in {stored.key, shown.key}))
             and (self.since_ms is None or stored.timestamp >= self.since_ms)
             and (
                 not self.text or contains(shown.key, self.text) or contains(shown.value, self.text)

@@ -4,7 +4,7 @@ import time
 from typing import Any
 
 from ringlog.client import Admin, BatchProducer, Consumer, Credentials, InvalidArgument, Record
-from ringlog.client.fetch.gaps import accept_gaps
+from ringlog.client.fetch.gaps import accept_gaps, raise_lost
 from ringlog.client.runtime.credentials import CredentialsSource
 
 TIMEOUT_MS = 10_000
@@ -67,10 +67,10 @@ class Clients:
         text, at_s = self._problem
         return text if at_s >= since_s else ""
 
-    def consumer(self, *, wait_ms: int) -> Consumer:
+    def consumer(self, *, wait_ms: int, allow_gaps: bool = True) -> Consumer:
         """Create a consumer that has no group and prefetches little. The caller closes it."""
         return Consumer(
-            on_lost=accept_gaps,
+            on_lost=accept_gaps if allow_gaps else raise_lost,
             fetch_max_wait_ms=wait_ms,
             max_partition_fetch_bytes=_FETCH_BYTES,
             buffer_memory=16 * _FETCH_BYTES,

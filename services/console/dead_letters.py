@@ -4,11 +4,12 @@ import hashlib
 import re
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 
 from msgspec import structs
 from starlette.responses import Response
 
-from ringlog.client import InvalidArgument, UnknownTopic
+from ringlog.client import InvalidArgument, RejectRecord, UnknownGroup, UnknownTopic
 from ringlog.client.admin.redrive import size_of
 from ringlog.client.admin.redrive_readers import reader_warnings
 from ringlog.client.group_info import DeadLetter
@@ -22,6 +23,9 @@ _PAGE_LETTERS = 20
 _PLACE = re.compile(r"^(cannot deserialize \S+ at offset \d+: |\S+: the record at offset \d+ is )")
 """How the reason for an invalid value or envelope begins."""
 _EXCEPTION_TYPE = re.compile(r"(?:(?:[\w<>]+\.)+\w+|_?[A-Z]\w*)(?=: )")
+_REJECTION = f"\n{RejectRecord.__module__}.{RejectRecord.__name__}"
+"""How a traceback names that exception, whose reason is only its message."""
+_VARIABLE = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|[\w.@-]*[\d@][\w.@-]*""")
 
 
 def listing(visit: Visit) -> Response:
@@ -109,8 +113,7 @@ def redrive_form(visit: Visit) -> Response:
         result=result,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
         source=source,
-        # A copy for every group needs the same rights as a corrected record.
-        may_reach_all=not visit.refusal(url("dead-letters", topic, group_id, "resend")),
+        receivers=_receivers(visit, source),
         previewed=_ends_field(ends),
         others=[name for name in readers if name != group_id],
         kafka_readers=_kafka_readers(visit, source),
@@ -125,6 +128,7 @@ def redrive(visit: Visit) -> Outcome:
         group_id,
         match=_previewed_selection(visit, "redriven"),
         only_this_group=visit.text("receivers") != "all",
+        force=bool(visit.text("force")),
     )
     warnings = [f"The redrive stopped early: {result.stopped}"] if result.stopped else []
     if result.refused:
@@ -225,6 +229,7 @@ def resend_form(visit: Visit) -> Response:
         letter_id=_letter_id(found[0]),
         value=(found[0].record.value or b"").decode(),
         back=back,
+        receivers=_receivers(visit, found[0].topic),
         kafka_readers=_kafka_readers(visit, found[0].topic),
     )
 
@@ -236,6 +241,7 @@ def resend(visit: Visit) -> Outcome:
     if "value" not in visit.fields:
         raise InvalidArgument("nothing was resent", hint="enter the corrected value")
     only_this_group = visit.text("receivers") != "all"
+    force = bool(visit.text("force"))
     back = url("dead-letters", topic, group_id)
     if (null_letter := visit.text("null_letter")) and not visit.fields["value"]:
         result = visit.admin.redrive(
@@ -243,6 +249,7 @@ def resend(visit: Visit) -> Outcome:
             group_id,
             match=lambda letter: _letter_id(letter) == null_letter,
             only_this_group=only_this_group,
+            force=force,
         )
         if not result.redriven:
             why = result.why or result.stopped or "it has no pending dead letter"
@@ -255,6 +262,7 @@ def resend(visit: Visit) -> Outcome:
         visit.required_number("offset"),
         visit.fields["value"].replace("\r\n", "\n"),  # browsers send line breaks as CRLF
         only_this_group=only_this_group,
+        force=force,
     )
     return Outcome("Resent the corrected record.", back)
 
@@ -270,6 +278,18 @@ def _exists(visit: Visit, topic: str) -> bool:
     except UnknownTopic:
         return False
     return True
+
+
+def _receivers(visit: Visit, source: str) -> list[tuple[str, str]]:
+    """Return the choices of who gets the copies, without those that would be refused."""
+    group_id, choices = visit.text("group"), []
+    with suppress(UnknownGroup):
+        if any(row.topic == source for row in visit.admin.describe_group(group_id).partitions):
+            choices.append(("group", f"Only group {group_id}"))
+    # A copy for every group needs the same rights as a corrected record.
+    if not visit.refusal(url("dead-letters", visit.text("topic"), group_id, "resend")):
+        choices.append(("all", f"Every group that reads {source}"))
+    return choices
 
 
 def _kafka_readers(visit: Visit, source: str) -> list[str]:
@@ -306,9 +326,11 @@ def _selection(visit: Visit) -> Callable[[DeadLetter], bool]:
 
 
 def _kind(letter: DeadLetter) -> str:
-    """Return the exception type that a reason names, or else the reason itself."""
+    """Return the type of the exception, or else the reason without its ids and quotations."""
+    if _REJECTION in letter.traceback:
+        return RejectRecord.__name__
     reason = _PLACE.sub("", letter.reason)
-    return found[0] if (found := _EXCEPTION_TYPE.match(reason)) else reason
+    return found[0] if (found := _EXCEPTION_TYPE.match(reason)) else _VARIABLE.sub("…", reason)
 
 
 def _reason_id(reason: str) -> str:

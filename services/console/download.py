@@ -14,16 +14,18 @@ from starlette.responses import Response, StreamingResponse
 from ringlog.client import ClientClosed, Consumer, InvalidArgument, Record
 from ringlog.client.errors import LeaderNotAvailable
 from ringlog.client.tables.text import RECORD_COLUMNS, CsvLines, record_row, to_json
-from ringlog.client.topic_info import TopicInfo
+from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.services.console import browse
 from ringlog.services.console.records import chosen_partitions, filter_of, first_offsets
 from ringlog.services.console.topics import described
+from ringlog.services.console.transactions import held_back_text
 from ringlog.services.console.visit import Visit
 
 MEDIA_TYPES = {"csv": "text/csv", "jsonl": "application/x-ndjson"}
 CHUNK_BYTES = 256 << 10
 CHUNK_S = 0.5
 """A chunk ends after this time even if it is empty, so that a cancelled download stops reading."""
+TRANSACTION_WAIT_S = 3.0
 
 
 def records(visit: Visit) -> Response:
@@ -50,7 +52,7 @@ def _chunks(visit: Visit, topic: TopicInfo, *, is_csv: bool) -> Generator[bytes,
     csv = CsvLines()
     chunk = bytearray(csv.line(RECORD_COLUMNS) if is_csv else b"")
     due_s = time.monotonic() + CHUNK_S
-    with visit.clients.consumer(wait_ms=10) as consumer:
+    with visit.clients.consumer(wait_ms=10, allow_gaps=False) as consumer:
         for stored in _read(visit, consumer, topic):
             record = visit.clients.readable(stored)
             if wanted.accepts(stored, record):
@@ -65,8 +67,25 @@ def _chunks(visit: Visit, topic: TopicInfo, *, is_csv: bool) -> Generator[bytes,
     yield bytes(chunk)
 
 
-def _read(visit: Visit, consumer: Consumer, topic: TopicInfo) -> Iterator[Record]:
+def _settled_partitions(visit: Visit, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
+    """Return the chosen partitions, once the records that they have now can all be read.
+
+    A busy topic may always have an open transaction, so later ones do not count.
+    """
     rows = chosen_partitions(visit.text("partitions"), topic)
+    ends = {row.partition: row.high_watermark + row.held_back for row in rows}
+    until_s = time.monotonic() + TRANSACTION_WAIT_S
+    while held := [row for row in rows if 0 <= row.high_watermark < ends.get(row.partition, 0)]:
+        if time.monotonic() > until_s:
+            cause = f"the file would be incomplete: {held_back_text(visit, topic.name, held)}"
+            raise InvalidArgument(cause, hint="try again then, or select other partitions")
+        time.sleep(0.2)
+        rows = chosen_partitions(visit.text("partitions"), visit.admin.describe_topic(topic.name))
+    return rows
+
+
+def _read(visit: Visit, consumer: Consumer, topic: TopicInfo) -> Iterator[Record]:
+    rows = _settled_partitions(visit, topic)
     for row in rows:
         if row.high_watermark < 0:
             cause = f"partition {row.partition} is unavailable"

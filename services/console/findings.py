@@ -1,9 +1,11 @@
 """Problems in words, and the rules that tell why a group does not advance."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from ringlog.client.errors import some_of
+from ringlog.client.group.acks.pending_outputs import UNSTORED_HINT
+from ringlog.client.group.failures.pause import FAILING_HINT
 from ringlog.client.group_info import GroupInfo, GroupProgress
 
 Level = Literal["bad", "warn", "ok"]
@@ -11,6 +13,7 @@ Level = Literal["bad", "warn", "ok"]
 STALLED_AFTER_S = 60
 BLOCKED_AFTER_S = 0.5
 """A failed record that blocks its partition is a known cause, so two samples are enough."""
+MAX_EFFECTS = 6
 
 
 class Finding(NamedTuple):
@@ -24,6 +27,38 @@ class Finding(NamedTuple):
     is_transaction: bool = False
     label: str = "note"
     """Its severity in words."""
+    role: Literal["", "cause", "effect"] = ""
+    """`cause` if a broker is missing, and `effect` if a missing broker would explain this."""
+    effects: Sequence[str] = ()
+    """What follows from it. These are shown beneath it, and not as problems of their own."""
+
+    @property
+    def is_note(self) -> bool:
+        """Whether the verdict leaves it out."""
+        return self.label == "note" and self.level != "bad"
+
+    def above(self, others: Sequence["Finding"]) -> "Finding":
+        """Return this finding with `others` as its effects."""
+        texts = [one.text for one in others]
+        if len(texts) > MAX_EFFECTS:
+            texts[MAX_EFFECTS - 1 :] = [f"and {len(texts) - MAX_EFFECTS + 1:,} more"]
+        return self._replace(effects=texts)
+
+
+def causes_first(findings: Sequence[Finding]) -> list[Finding]:
+    """Merge the missing brokers and what they explain into one finding, which comes first."""
+    causes = list({one.text: one for one in findings if one.role == "cause"}.values())
+    if not causes:
+        return list(findings)
+    effects = [one for one in findings if one.role == "effect"]
+    worst = next((one for one in effects if one.level == "bad"), None)
+    merged = Finding(
+        "bad" if worst else "warn",
+        ". ".join(one.text for one in causes),
+        " ".join(one.hint for one in causes),
+        label="stuck" if worst else causes[0].label,
+    )
+    return [merged.above(effects), *(one for one in findings if not one.role)]
 
 
 def plural(count: int, noun: str) -> str:
@@ -54,7 +89,7 @@ def has_readable_lag(row: GroupProgress) -> bool:
 def diagnose(
     group: GroupInfo, waited_s: Mapping[tuple[str, int], float], working: Collection[str] = ()
 ) -> tuple[str, list[Finding]]:
-    """Return a group's state in a word or two, and its problems, the severe ones first.
+    """Return a group's state in a word or two, and its problems, the severe one first.
 
     `waited_s` says for how long each of `waiting_partitions` has kept its committed offset.
     `working` has the owners that have finished a record within `STALLED_AFTER_S`.
@@ -77,14 +112,22 @@ def diagnose(
         text = f"Group {name} is {group.health}: {group.why}"
         if group.health == "stuck":
             return "stuck", [Finding("bad", text, group.hint, group_id=name, label="stuck")]
-        waiting = Finding("warn", text, group.hint, group_id=name)
-        return "stalled" if stalls else group.health, [*stalls, waiting]
+        is_failing = group.hint in {FAILING_HINT, UNSTORED_HINT}
+        if is_failing or any(member.is_paused for member in group.members):
+            state, text = "failing", f"Group {name} is failing: {group.why}"
+        elif stalls:
+            state = "stalled"
+        else:
+            is_cut_off = any(row.lag < 0 or row.trouble for row in group.partitions)
+            waiting = Finding("warn", text, group.hint, group_id=name)
+            return group.health, [waiting._replace(role="effect" if is_cut_off else "")]
+        return state, [Finding("bad", text, group.hint, group_id=name, label=state).above(stalls)]
     if not group.members:
         text = f"Group {name} has no consumers and is {plural(group.lag, 'record')} behind"
         hint = "Start a consumer, or delete the group if it is no longer used."
         return "no consumers", [Finding("warn", text, hint, group_id=name)] if group.lag else []
     notes = [_waiting_for_turn(name, queued)] if queued else []
-    return "stalled" if stalls else "consuming", [*stalls, *notes]
+    return ("stalled", [stalls[0].above(stalls[1:]), *notes]) if stalls else ("consuming", notes)
 
 
 def _waiting_for_turn(group_id: str, rows: list[GroupProgress]) -> Finding:

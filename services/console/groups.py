@@ -1,28 +1,14 @@
-"""The pages that show consumer groups, reset their offsets and delete them."""
-
-from typing import NamedTuple
+"""The pages that show consumer groups, and pause, reset and delete them."""
 
 from starlette.responses import Response
 
-from ringlog.client import InvalidArgument, RinglogError
+from ringlog.client import InvalidArgument, OffsetOutOfRange, RinglogError
 from ringlog.client.admin.groups import ResetTarget
-from ringlog.client.group_info import GroupInfo
+from ringlog.client.errors import GroupNotEmpty
+from ringlog.client.group_info import ResetPreview
 from ringlog.services.console.findings import diagnose, plural
 from ringlog.services.console.overview import GroupRow
 from ringlog.services.console.visit import Outcome, Visit, offsets_text, parse_offsets, url
-
-
-class Move(NamedTuple):
-    """The effect of a reset on one partition. `before` is None if the group has no offset yet."""
-
-    partition: int
-    before: int | None
-    after: int
-
-    @property
-    def distance(self) -> int:
-        """The number of records that are skipped, or negative for records that are repeated."""
-        return 0 if self.before is None else self.after - self.before
 
 
 def listing(visit: Visit) -> Response:
@@ -47,42 +33,45 @@ def detail(visit: Visit) -> Response:
         group=group,
         page=visit.page(rows),
         members=members,
-        problems=visit.page(group.problems, "problems", 6),
     )
 
 
 def reset_form(visit: Visit) -> Response:
     """Show the form for a reset, and its preview once a target is chosen."""
-    group, moves = visit.admin.describe_group(visit.fields["group"]), []
+    group, preview = visit.admin.describe_group(visit.fields["group"]), None
+    is_incomplete = bool(visit.text("incomplete"))
     try:
-        moves = _moves(visit, group) if visit.text("to") else []
+        preview = _preview(visit) if visit.text("to") else None
     except RinglogError as error:
+        if isinstance(error, OffsetOutOfRange) and visit.text("to") == "time":
+            is_incomplete = True
+            error = OffsetOutOfRange(error.cause, hint="start later, or take what is left")
         visit.error = visit.error or error
     return visit.render(
         "group_reset",
         group=group,
         topics=sorted({(row.topic, row.topic) for row in group.partitions}),
-        page=visit.page(moves),
-        repeated=sum(max(0, -move.distance) for move in moves),
-        skipped=sum(max(0, move.distance) for move in moves),
-        previewed=offsets_text({move.partition: move.after for move in moves}),
+        is_incomplete=is_incomplete,
+        preview=preview,
+        page=visit.page(preview.partitions if preview else ()),
+        previewed=preview and offsets_text(preview.offsets),
+        counts=preview and _counts(preview),
     )
 
 
-def _moves(visit: Visit, group: GroupInfo) -> list[Move]:
-    topic, choice = visit.text("topic"), visit.text("to")
-    target: ResetTarget = choice
-    if choice == "time":
+def _preview(visit: Visit) -> ResetPreview:
+    target: ResetTarget = visit.text("to")
+    if target == "time":
         target = visit.time_ms("time")
-    elif choice == "offsets":
+    elif target == "offsets":
         target = _offsets(visit, "offsets")
-    after = visit.admin.reset_group(group.group_id, topic, target, dry_run=True)
-    before = {
-        row.partition: max(row.committed, row.log_start)
-        for row in group.partitions
-        if row.topic == topic and row.committed >= 0
-    }
-    return [Move(number, before.get(number), after[number]) for number in sorted(after)]
+    name, topic = visit.fields["group"], visit.text("topic")
+    is_whole = not visit.text("incomplete")
+    return visit.admin.preview_reset(name, topic, target, require_complete=is_whole)
+
+
+def _counts(preview: ResetPreview) -> str:
+    return f"{preview.repeated} {preview.skipped}"
 
 
 def _offsets(visit: Visit, field: str) -> dict[int, int]:
@@ -94,9 +83,38 @@ def _offsets(visit: Visit, field: str) -> dict[int, int]:
 def reset(visit: Visit) -> Outcome:
     """Apply exactly the offsets that the preview showed."""
     name, topic, offsets = visit.fields["group"], visit.text("topic"), _offsets(visit, "previewed")
-    visit.admin.reset_group(name, topic, offsets, force=bool(visit.text("force")))
+    force = bool(visit.text("force"))  # running consumers change the counts, as the form says
+    shown = "" if force else visit.text("counts")
+    if shown and shown != _counts(visit.admin.preview_reset(name, topic, offsets)):
+        cause = "nothing was reset, because the counts have changed since the preview"
+        raise InvalidArgument(cause, hint="check the new preview")
+    try:
+        visit.admin.reset_group(name, topic, offsets, force=force)
+    except GroupNotEmpty as error:
+        cause = error.cause.replace(" (--force)", "")
+        raise GroupNotEmpty(cause, hint="stop its consumers, or let a pause take effect") from None
     text = f"Reset group {name} in {plural(len(offsets), 'partition')} of {topic}."
     return Outcome(text, url("groups", name))
+
+
+def pause_form(visit: Visit) -> Response:
+    """Show the form that pauses a group, or the one that resumes it."""
+    group = visit.admin.describe_group(visit.fields["group"])
+    return visit.render("group_pause", group=group, resumes=visit.path.endswith("/resume"))
+
+
+def pause(visit: Visit) -> Outcome:
+    """Pause a group. A call may take minutes, so this does not wait for the running ones."""
+    name = visit.fields["group"]
+    visit.admin.pause_group(name, reason=visit.text("reason"), wait=False)
+    return Outcome(f"Paused group {name}. Calls that are running finish.", url("groups", name))
+
+
+def resume(visit: Visit) -> Outcome:
+    """End a group's pause."""
+    name = visit.fields["group"]
+    visit.admin.resume_group(name)
+    return Outcome(f"Resumed group {name}.", url("groups", name))
 
 
 def delete_form(visit: Visit) -> Response:

@@ -18,6 +18,7 @@ _MAX_JSON_DEPTH = 32
 
 _STRING = r'"(?:[^"\\\n]|\\.)*+"?'
 _ESCAPE = re.compile(r"\\\\|\\u[dD][89abAB]..\\u[dD][c-fC-F]..|\\u[0-9a-fA-F]{4}")
+_HEX_BYTES = re.compile(r" *([0-9a-f]{2}( +|$))+")
 _TOKEN = re.compile(
     rf"(?P<name>{_STRING}(?=:))|(?P<string>{_STRING})|(?P<literal>[-\w.+]+)|(?P<plain>[^-\w\"]+)"
 )
@@ -67,15 +68,34 @@ def one_line(data: bytes | None) -> str:
     return visible(text[:_LINE_LENGTH]) + "…" * (len(text) > _LINE_LENGTH)
 
 
+def is_key(data: bytes | None, wanted: str) -> bool:
+    """Return True if `wanted` is the whole of `data`, as stored or as any page shows it."""
+    if data is None:
+        return False
+    if wanted in {one_line(data), data.decode(errors="backslashreplace")}:
+        return True
+    if " " not in wanted:  # indented JSON and hex dumps have spaces, and are slow to make
+        return False
+    shown = payload(data)
+    if shown.kind == "binary" and wanted.strip() == data.hex(" "):
+        return True
+    return shown.kind != "text" and wanted.split() == shown.text.split()
+
+
 def contains(data: bytes | None, wanted: str) -> bool:
-    """Return True if `data` has the case-folded `wanted`, as stored or as `payload` shows it."""
-    stored = (data or b"").decode(errors="replace")
+    """Return True if `data` has the case-folded `wanted`, as stored or as any page shows it."""
+    data = data or b""
+    stored = data.decode(errors="backslashreplace" if "\\" in wanted else "replace")
     text = unescaped(stored)
     if wanted in stored.casefold() or (text is not stored and wanted in text.casefold()):
         return True
     # The page adds only white space and escapes. Formatting is slow, so rule most records out.
     if " " not in wanted and "\\" not in wanted:
         return False
+    if "\ufffd" in stored and _HEX_BYTES.fullmatch(wanted) and wanted.strip() in data.hex(" "):
+        return True
+    if "\\" in wanted and wanted in visible(text).casefold():
+        return True
     escaped = visible(text, keep="\n\t") if "\\" in wanted else text
     if "".join(wanted.split()) not in "".join(escaped.casefold().split()):
         return False

@@ -15,6 +15,7 @@ from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.services.console import browse
 from ringlog.services.console.payloads import payload
 from ringlog.services.console.topics import described
+from ringlog.services.console.transactions import held_back_text
 from ringlog.services.console.visit import (
     TEMPLATES,
     Outcome,
@@ -55,14 +56,20 @@ def listing(visit: Visit) -> Response:
         visit.error = error
     cursor = page.cursor and offsets_text(page.cursor)
     return visit.render(
-        "topic_records", topic=topic, page=page, cursor=cursor, chosen=chosen, step=MAX_PARTITIONS
+        "topic_records",
+        topic=topic,
+        page=page,
+        cursor=cursor,
+        chosen=chosen,
+        step=MAX_PARTITIONS,
+        held_back=held_back_text(visit, topic.info.name, chosen),
     )
 
 
 def filter_of(visit: Visit) -> browse.Filter:
     """Return the filter that the request's fields describe."""
     return browse.Filter(
-        key=visit.fields.get("key", "").encode(),
+        key=visit.fields.get("key", ""),
         text=visit.fields.get("text", "").casefold(),
         since_ms=visit.time_ms("time") if visit.text("start") == "time" else None,
     )
@@ -125,6 +132,8 @@ def detail(visit: Visit) -> Response:
     if visit.text("or_next"):
         return RedirectResponse(_next_record(visit, topic.info.name, row, offset), 303)
     where, found = TopicPartition(topic.info.name, row.partition), []
+    if 0 <= offset - row.high_watermark < row.held_back:
+        raise InvalidArgument(held_back_text(visit, topic.info.name, [row]), hint="try again then")
     if row.log_start <= offset < row.high_watermark:
         with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
             found = browse.read_range(consumer, where, offset, offset + 1)
@@ -196,7 +205,7 @@ def tail_events(visit: Visit) -> Response:
                     yield await run_in_threadpool(step, consumer)
                     step = poll
             except RinglogError as error:
-                yield {"problem": str(error)}
+                yield {"problem" if error.retriable else "end": str(error)}
 
     return event_stream(events())
 

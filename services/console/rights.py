@@ -66,6 +66,8 @@ class Rights(NamedTuple):
                 yield Operation.WRITE, Resource.TRANSACTIONAL_ID, transactional_id
             case ["groups", group, "delete"]:
                 yield Operation.DELETE, Resource.GROUP, group
+            case ["groups", group, "pause" | "resume"]:
+                yield Operation.ALTER, Resource.GROUP, group
             case ["groups", group, "reset"]:
                 yield Operation.READ, Resource.GROUP, group
                 row = self.overview.groups.get(group)

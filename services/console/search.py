@@ -11,6 +11,7 @@ from ringlog.client import Consumer, RinglogError
 from ringlog.services.console import browse
 from ringlog.services.console.records import chosen_partitions, event_stream, filter_of
 from ringlog.services.console.topics import described
+from ringlog.services.console.transactions import held_back_text
 from ringlog.services.console.visit import TEMPLATES, Visit, offsets_text, parse_offsets
 
 MAX_MATCHES = 100
@@ -84,8 +85,8 @@ def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], No
         if now_s > reported_s + REPORT_S:
             yield report()
             reported_s = now_s
-    skipped = len(topic.partitions) - len(rows)
+    skipped = len(chosen) - len(rows)
     end = f"Done, but {skipped} partitions were not searched." if skipped else "Done."
-    if held_back := sum(row.held_back for row in rows):
-        end += f" {held_back:,} offsets wait for an unfinished transaction and were not searched."
+    if held_back := held_back_text(visit, topic.name, rows):
+        end += f" Not searched: {held_back}."
     yield report(f"{end} {visit.schema_problem}") | {"done": 1, "cursor": ""}

@@ -1,11 +1,25 @@
 """The pages that list, create, change and delete topics."""
 
+import itertools
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
 from starlette.responses import Response
 
-from ringlog.broker.config.topic import FIXED_AT_CREATION, IMPLEMENTED, SETTINGS
-from ringlog.client import InvalidArgument, RinglogError
+from ringlog.broker.config.topic import (
+    FIXED_AT_CREATION,
+    IMPLEMENTED,
+    SETTINGS,
+    check_explicit_retention,
+    normalize,
+)
+from ringlog.client import InvalidArgument, RinglogError, UnknownTopic
+from ringlog.client.errors import NotAuthorized
+from ringlog.client.protocol.scheduled import SUFFIX as SCHEDULED_SUFFIX
+from ringlog.client.topic_info import TopicInfo
 from ringlog.services.console.findings import plural
-from ringlog.services.console.overview import TopicRow, in_parallel, topic_row
+from ringlog.services.console.lag_text import seconds_text
+from ringlog.services.console.overview import TopicRow, in_parallel, size_text, topic_row
 from ringlog.services.console.visit import Outcome, Visit, url
 
 SCHEDULED_SHOWN = 200
@@ -89,7 +103,7 @@ def add_partitions(visit: Visit) -> Outcome:
     """Increase a topic's partition count."""
     name, total = visit.text("topic"), visit.required_number("total")
     confirmed_uuid(visit)
-    visit.admin.add_partitions(name, total)
+    visit.admin.add_partitions(name, total, force=bool(visit.text("force")))
     text = f"Topic {name} now has {total} partitions."
     return Outcome(text, url("topics", name, "partitions"))
 
@@ -97,20 +111,56 @@ def add_partitions(visit: Visit) -> Outcome:
 def settings(visit: Visit) -> Response:
     """Show a topic's settings."""
     topic = described(visit)
-    return visit.render("topic_settings", topic=topic, settings=SETTINGS, fixed=FIXED_AT_CREATION)
+    loss = ""
+    with suppress(RinglogError):  # the page already shows why the changes are invalid
+        loss = _loss_text(topic.info, _changes(visit)) if visit.form else ""
+    return visit.render(
+        "topic_settings", topic=topic, settings=SETTINGS, fixed=FIXED_AT_CREATION, loss=loss
+    )
+
+
+def _changes(visit: Visit) -> dict[str, str | None]:
+    return {
+        name: visit.text(name) or None
+        for name in SETTINGS
+        if name in visit.fields and visit.text(name) != visit.text(f"was.{name}")
+    }
+
+
+def _loss_text(topic: TopicInfo, changes: Mapping[str, str | None]) -> str:
+    """Say which records the changes let the brokers delete, or return "" if there are none."""
+    own = {name: topic.config[name] for name in topic.overrides if name in topic.config}
+    merged = {name: text for name, text in normalize(changes).items() if text is not None}
+    check_explicit_retention(own, {k: v for k, v in own.items() if k not in changes} | merged)
+    defaults = {name: SETTINGS[name].default for name in changes}
+    losses = " and ".join(_losses(topic.config, {**topic.config, **defaults, **merged}))
+    return losses and f"this change deletes {losses}"
+
+
+def _losses(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
+    def limit(config: Mapping[str, str], name: str) -> float:
+        applies = "delete" in config["cleanup.policy"] and int(config[name]) >= 0
+        return int(config[name]) if applies else float("inf")
+
+    was_compacted = "compact" in before["cleanup.policy"]
+    if "compact" in after["cleanup.policy"] and not was_compacted:
+        yield "every record that has a later one with the same key"
+    also = ", even the latest of a key" if was_compacted else ""
+    if (age_ms := limit(after, "retention.ms")) < limit(before, "retention.ms"):
+        yield f"the records older than {seconds_text(age_ms / 1000)}{also}"
+    if (size_bytes := limit(after, "retention.bytes")) < limit(before, "retention.bytes"):
+        yield f"the oldest records beyond {size_text(size_bytes)} in each partition{also}"
 
 
 def alter(visit: Visit) -> Outcome:
     """Apply only the settings that the user edited, so that concurrent changes are kept."""
     topic = visit.text("topic")
-    changes = {
-        name: visit.text(name) or None
-        for name in SETTINGS
-        if name in visit.fields and visit.text(name) != visit.text(f"was.{name}")
-    }
-    if not changes:
+    if not (changes := _changes(visit)):
         return Outcome("No setting was changed.", url("topics", topic, "settings"))
     confirmed_uuid(visit)
+    loss = _loss_text(visit.admin.describe_topic(topic), changes)
+    if loss and visit.text("accepted") != loss:
+        raise InvalidArgument(f"nothing was saved yet: {loss}", hint="confirm that, and save again")
     visit.admin.alter_topic(topic, changes)
     listed = ", ".join(f"{name} to {value or 'its default'}" for name, value in changes.items())
     return Outcome(f"Set {listed} for topic {topic}.", url("topics", topic, "settings"))
@@ -120,6 +170,7 @@ def delete_form(visit: Visit) -> Response:
     """Ask for confirmation before deleting a topic."""
     topic = described(visit)
     name = topic.info.name
+    ends = _ends_text(visit, topic.info)  # before the count, so that it covers no more than that
     most = topic.records + sum(row.held_back for row in topic.info.partitions)
     amount = f"up to {plural(most, 'record')}" if most else "no records"
     if topic.unavailable:
@@ -128,16 +179,42 @@ def delete_form(visit: Visit) -> Response:
     return visit.render(
         "confirm",
         title=f"Delete topic {name}",
-        effect=f"This deletes the topic, which has {amount}.",
+        effect=f"This deletes the topic, which has {amount}{_scheduled_text(visit, name)}.",
+        previewed=ends,
+        is_growing=visit.text("previewed") not in {"", ends},
         topic_uuid=topic.info.topic_uuid,
         name=name,
         back=url("topics", name),
     )
 
 
+def _scheduled_text(visit: Visit, name: str) -> str:
+    seen = itertools.count()
+    try:
+        visit.admin.scan_scheduled(name, lambda _record: next(seen))
+    except RinglogError:  # the user may be allowed to delete what they cannot read
+        return ", and any scheduled records, which could not be counted"
+    return f", and {plural(count, 'scheduled record')}" if (count := next(seen)) else ""
+
+
+def _ends_text(visit: Visit, topic: TopicInfo) -> str:
+    """Return a text that changes when a record is sent to a topic, or scheduled for it."""
+    rows = topic.partitions
+    with suppress(UnknownTopic, NotAuthorized):
+        rows += visit.admin.describe_topic(topic.name + SCHEDULED_SUFFIX).partitions
+    return str(sum(row.high_watermark + row.held_back for row in rows))
+
+
 def delete(visit: Visit) -> Outcome:
-    """Delete a topic."""
+    """Delete a topic, unless it has records that the confirmation did not count."""
     name = visit.text("topic")
     visit.require_confirmation(name)
-    visit.admin.delete_topic(name, topic_uuid=confirmed_uuid(visit))
+    topic_uuid = confirmed_uuid(visit)
+    ends = _ends_text(visit, visit.admin.describe_topic(name))
+    if visit.text("previewed") not in {"", ends} and not visit.text("growing"):
+        raise InvalidArgument(
+            "nothing was deleted, because the topic has changed since it was counted",
+            hint="check the new count, and confirm again",
+        )
+    visit.admin.delete_topic(name, topic_uuid=topic_uuid)
     return Outcome(f"Deleted topic {name}.", url("topics"))

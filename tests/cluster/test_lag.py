@@ -193,7 +193,7 @@ def test_a_pause_is_no_stall_and_nor_is_the_time_after_it(stream):
             return is_paused()
 
         until(step)
-        assert [state_after(0), state_after(600)] == ["waiting"] * 2
+        assert [state_after(0), state_after(600)] == ["failing"] * 2
         is_down[0] = False
         until(lambda: not step())
         assert state_after(2) == "consuming"
@@ -250,6 +250,6 @@ def test_without_a_majority_the_groups_are_unknown(cluster, stream):
             until(sample)
             overview = monitor.latest()
             assert [overview.total(one) for one in ("produced", "consumed", "lag")] == ["?"] * 3
-            assert any("Cannot list the groups" in one.text for one in overview.findings)
+            assert any("Cannot list the groups" in one.text for one in overview.gaps)
         finally:
             cluster.restart()

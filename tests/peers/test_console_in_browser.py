@@ -2,10 +2,11 @@
 
 import re
 import shutil
+import threading
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer
+from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.schemas import AvroSerializer
 from ringlog.services.console import findings
 from ringlog.testing import LocalBroker
@@ -16,6 +17,7 @@ from tests.fixtures.console import (
     console_for,
     fail_records,
     hung_beside_idle_groups,
+    tls_proxy,
 )
 from tests.fixtures.processes import running
 from tests.fixtures.replicated_cluster import make_topic, replicated_world, wait_until_in_sync
@@ -24,6 +26,7 @@ from tests.fixtures.secured import SecuredBroker
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]
 
+PHONE = {"width": 390, "height": 844}
 OFFLINE_FLAGS = [
     *("--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
     *("--disable-background-networking", "--disable-component-update"),
@@ -55,6 +58,12 @@ def page():
 
 def see(page, text):
     page.get_by_text(text).filter(visible=True).first.wait_for()
+
+
+def too_wide(page):
+    return page.locator("html, .card").evaluate_all(
+        "all => all.filter(one => one.scrollWidth > one.clientWidth).length"
+    )
 
 
 def test_user_finds_why_a_record_failed_and_redrives_it(broker, page):
@@ -270,7 +279,9 @@ def test_selected_text_pauses_the_page_and_says_so(broker, page):
         assert page.locator("#paused").is_hidden()
 
 
-def test_long_names_wrap(broker, page):
+@pytest.mark.parametrize("size", [{"width": 1280, "height": 720}, PHONE])
+def test_long_names_wrap(broker, page, size):
+    page.set_viewport_size(size)
     name = "n" * 200
     with Admin(broker.address) as admin, console_for(broker.address) as url:
         admin.create_topic("orders")
@@ -279,15 +290,13 @@ def test_long_names_wrap(broker, page):
         admin.reset_group(name, name, "earliest", create=True)
         for path in (
             *("", "topics", f"topics/{name}/delete", f"topics/{name}/partitions"),
+            *(f"topics/{name}{tab}" for tab in ("", "/settings", "/send", "/tail", "/search")),
             *("groups", f"groups/{name}", f"groups/{name}/reset", "dead-letters"),
             *(f"dead-letters/orders/{name}", f"dead-letters/orders/{name}/redrive"),
         ):
             assert page.goto(f"{url}/{path}").ok
             see(page, name)
-            too_wide = page.locator("html, .card").evaluate_all(
-                "all => all.filter(one => one.scrollWidth > one.clientWidth).length"
-            )
-            assert too_wide == 0, path
+            assert too_wide(page) == 0, path
 
 
 def test_a_tail_over_https_ends_with_its_session(tmp_path, page):
@@ -309,3 +318,122 @@ def test_a_tail_over_https_ends_with_its_session(tmp_path, page):
         assert all(cookie["secure"] for cookie in page.context.cookies())
         admin.remove_user("ann")
         page.get_by_label("Key file").wait_for()
+
+
+def look(page, path):
+    """Save a screenshot at a desktop's width and at a phone's, which the page must fit."""
+    page.screenshot(path=path.with_suffix(".png"))
+    page.set_viewport_size(PHONE)
+    page.screenshot(path=path.with_suffix(".phone.png"), full_page=True)
+    assert too_wide(page) == 0
+    page.set_viewport_size({"width": 1280, "height": 720})
+
+
+def test_a_database_outage_is_one_problem_with_its_error(broker, page, postgres, tmp_path):
+    import psycopg
+
+    database = postgres.new_database()
+
+    def store(_record):
+        with psycopg.connect(database) as connection:
+            connection.execute("SELECT 1")
+
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders", 6)
+        with Consumer("orders", group_id="billing", bootstrap_servers=broker.address) as consumer:
+            worker = threading.Thread(target=consumer.run, args=(store,))
+            worker.start()
+            try:
+                page.goto(url)
+                see(page, "Healthy")
+                postgres.stop()
+                with BatchProducer(broker.address) as producer:
+                    for number in range(60):
+                        producer.send("orders", b"x", partition=number % 6)
+                page.get_by_text("1 group needs attention").wait_for(timeout=10_000)
+                (problem,) = page.locator(".finding").all_inner_texts()
+                assert "Connection refused" in problem
+                look(page, tmp_path / "outage")
+                page.get_by_role("link", name="Open the group").click()
+                see(page, "Connection refused")
+                look(page, tmp_path / "group")
+                postgres.start()
+                see(page, "consuming")
+            finally:
+                consumer.close()
+                worker.join()
+
+
+def test_missing_brokers_come_before_their_effects(tmp_path, page):
+    with (
+        replicated_world(tmp_path) as world,
+        console_for(world.cluster.addresses[0], timeout_ms=2000) as url,
+        Admin(world.cluster.addresses[0]) as admin,
+    ):
+        admin.create_topic("orders", 6)
+        admin.create_topic("scratch", 24, replication_factor=1)
+        admin.reset_group("billing", "orders", "earliest", create=True)
+        page.goto(url)
+        first = page.locator(".finding").first
+        world.cluster.kill_broker(3)
+        first.get_by_text(re.compile("^Broker 3 is down")).wait_for()
+        first.locator(".effects").get_by_text("scratch-").first.wait_for()
+        look(page, tmp_path / "one")
+        world.cluster.kill_broker(2)
+        first.get_by_text("Broker 2 is down. Broker 3 is down").wait_for()
+        first.locator(".effects").get_by_text("Cannot list the groups").wait_for()
+        look(page, tmp_path / "two")
+        assert [one[0] for one in page.locator(".stat b").all_inner_texts()[:3]] == ["?"] * 3
+        page.goto(f"{url}/groups")
+        see(page, "The groups are unknown")
+        see(page, "Broker 2 is down")
+
+
+def test_a_changed_form_needs_a_new_preview(broker, page):
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders")
+        fail_records(broker.address, {b"one": "no"})
+        page.goto(f"{url}/groups/billing/reset?topic=orders&to=earliest")
+        see(page, "1 record again")
+        page.get_by_label("Move to").select_option("latest")
+        see(page, "Preview the reset again")
+        assert page.get_by_role("button", name="Reset to these offsets").count() == 0
+        page.get_by_role("button", name="Preview").click()
+        see(page, "0 records again")
+
+
+def test_the_page_of_dead_letters_stays_whole_and_keeps_its_filter(broker, page):
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders")
+        fail_records(broker.address, {b"one": "KeyError: card"})
+        page.goto(f"{url}/dead-letters/orders/billing")
+        before = page.locator("body").inner_text()
+        fail_records(broker.address, {b"two": "ValueError: card"})
+        page.wait_for_timeout(3000)  # a refresh would be due
+        assert page.locator("body").inner_text() == before
+        page.get_by_role("link", name="KeyError").click()
+        page.get_by_label("Search reasons").fill("card")
+        page.keyboard.press("Enter")
+        page.get_by_role("link", name="Discard the matches").click()
+        see(page, "gives up on 1 dead letter ")
+
+
+def test_a_tail_behind_an_https_proxy_names_the_missing_right(tmp_path, page):
+    with (
+        SecuredBroker(tmp_path) as broker,
+        broker.admin() as admin,
+        console_for(broker.address) as url,
+        tls_proxy(url, *make_certificate(tmp_path)) as public,
+    ):
+        admin.create_topic("orders")
+        page.goto(f"{public}/topics/orders/tail")
+        key = broker.add_user("ann", "write", topic="orders")
+        page.get_by_label("Key file").set_input_files(key)
+        page.get_by_role("button", name="Log in").click()
+        page.get_by_role("button", name="Resume").wait_for()
+        assert "read" in page.locator("#tail-state").inner_text()
+        cookies = [one for one in page.context.cookies() if "session" in one["name"]]
+        assert [one["secure"] for one in cookies] == [True]
+        page.get_by_role("link", name="Send a record").click()
+        page.get_by_role("button", name="Send record").click()
+        page.wait_for_url(f"{public}/topics/orders/records/0/0*")

@@ -31,6 +31,14 @@ function element(tag, properties, ...children) {
   return made;
 }
 
+// On a phone, a table's rows are stacked, and each cell shows the name of its column.
+function labelCells(page) {
+  for (const table of page.querySelectorAll("table")) {
+    const heads = table.querySelectorAll("th");
+    for (const cell of table.querySelectorAll("td")) cell.dataset.label = heads[cell.cellIndex]?.textContent.trim() ?? "";
+  }
+}
+
 // Show a red card in place of the live panels, whose claims may no longer be true.
 function showOutage(title, ...details) {
   const card = element("section", { className: "notice bad failure" }, element("h2", {}, title), ...details);
@@ -60,6 +68,7 @@ async function refresh() {
     return false;
   }
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
+  labelCells(page);
   const failure = page.getElementById("failure");
   if (failure || !page.getElementById("sampled")) { // a proxy's error page has neither
     showOutage(page.querySelector("h1")?.textContent ?? `Error ${response.status}`, ...(failure?.children ?? []));
@@ -136,7 +145,8 @@ function followTail(list) {
   let note = "";
   const run = eventStream({
     address: () => list.dataset.source,
-    onMessage({ html, skipped, problem }) {
+    onMessage({ html, skipped, problem, end }) {
+      if (end) return pause(end); // another connection would fail in the same way
       if (skipped) note = "The topic is busy, so only a sample is shown.";
       state.textContent = problem || `Live. ${note}`;
       list.insertAdjacentHTML("afterbegin", html?.trim() ?? "");
@@ -215,6 +225,11 @@ addEventListener("submit", (event) => {
     form.ariaBusy = "true"; // a double click must not send a record twice
   }
 });
+addEventListener("input", ({ target }) => {
+  if (!target.closest("[data-previews]")) return;
+  const text = "The form has changed. Preview the reset again.";
+  byId("preview")?.replaceWith(element("p", { className: "notice warn", role: "status" }, text));
+});
 addEventListener("change", showChosenFields);
 addEventListener("pageshow", () => {
   for (const form of document.forms) form.ariaBusy = null;
@@ -226,6 +241,7 @@ addEventListener("DOMContentLoaded", () => {
   history.replaceState(null, "", address);
   byId("theme")?.addEventListener("click", switchTheme);
   showChosenFields();
+  labelCells(document);
   if (byId("tail")) followTail(byId("tail"));
   if (byId("search")) followSearch(byId("search"));
   if (document.querySelector("main [data-live], [data-retry]")) keepFresh();

@@ -117,7 +117,7 @@ def test_a_long_list_and_the_letters_of_a_deleted_topic(broker, browser, admin, 
     fail_records(broker.address, {b"%d" % n: f"order {n} not found" for n in range(35)})
     page = browser.open("/dead-letters/orders/billing")
     assert "the oldest 30 of 35" in page.text
-    assert "order 29 not found" in page.follow("Last", 1).text
+    assert "order 29 not found" in page.follow("Last").text
     matches = browser.open("/dead-letters/orders/billing", search="ORDER 3")
     assert "Redrive 6 records" in matches.follow("Redrive the matches").text
 
@@ -200,7 +200,7 @@ def test_markup_in_records_reasons_and_addresses_stays_text(broker, browser):
         records.follow("Open the whole record"),
         browser.open("/topics/orders", start=MARKUP, key=f'">{MARKUP}'),
     ):
-        assert MARKUP in page.text
+        assert "</script><img src=x" in page.text
         assert "<script>" not in page.html
         assert "<img src=x" not in page.html
 
@@ -263,10 +263,9 @@ def test_discard_all_takes_one_confirmation_that_names_the_reasons(broker, brows
     fail_records(broker.address, {b"\xff%d" % n: f"order {n} not found" for n in range(30)})
     page = browser.open("/dead-letters/orders/billing")
     assert not page.links("Correct and resend")  # a form cannot hold these values
-    one = page.follow("Discard these", 1).text
-    assert ("order 1 not found" in one, "order 0 not found" in one) == (True, False)
+    assert len(page.links("Discard these")) == 1
     form = page.follow("Discard all")
-    assert "order 0 not found" in form.text
+    assert "order … not found 30" in form.text
     assert "Discarded 30" in form.submit(confirm="billing").text
     assert pending(admin) == []
 
@@ -278,4 +277,8 @@ def test_a_time_before_deleted_records_is_shown_as_incomplete(broker, browser, a
     preview = browser.open("/groups/billing/reset", topic="t", to="time", time=early)
     assert "the range is incomplete" in preview.text
     assert "Reset to these offsets" not in preview.text
+    assert "require_complete" not in preview.text
+    assert 'name="incomplete"' in preview.html
+    preview = browser.open("/groups/billing/reset", topic="t", to="time", time=early, incomplete=1)
+    assert "2 records again" in preview.text
     assert "the range is incomplete" in browser.open("/topics/t", start="time", time=early).text

@@ -163,7 +163,7 @@ def test_each_browser_has_its_own_users_rights(broker, web, url, caplog):
 
 def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
     key = broker.add_user("ann", "read", topic="orders", group="billing")
-    fail_records(broker.address, {b"order 7": "card declined"})
+    fail_records(broker.address, {b"order 7": "card declined", b"order 8": "no stock"})
     log_in(web, key)
     web.wait_for("/topics", "orders.billing.dlq")
     changes = {
@@ -172,6 +172,7 @@ def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
         "delete": ("/topics/orders", "Delete"),
         "delete letters": ("/topics/orders.billing.dlq", "Delete"),
         "reset": ("/groups/billing", "Reset offsets"),
+        "pause": ("/groups/billing", "Pause"),
         "delete group": ("/groups/billing", "Delete"),
         "redrive": ("/dead-letters/orders/billing", "Redrive all"),
         "purge": ("/dead-letters/orders/billing", "Purge"),
@@ -188,7 +189,8 @@ def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
     with broker.admin() as admin:
         admin.allow("ann", "write", topic="ord*")
         assert offered() == {"reset", "send", "redrive"}
-        assert "Redrove 1" in web.open("/dead-letters/orders/billing/redrive").submit().text
+        preview = web.open("/dead-letters/orders/billing/redrive", search="card")
+        assert "Redrove 1" in preview.submit().text
         admin.allow("ann", "all", topic="orders", group="billing")
         admin.allow("ann", "describe", cluster=True)
         assert offered() == set(changes)

@@ -79,7 +79,8 @@ def test_a_partition_that_waits_its_turn_at_a_slow_consumer_is_not_stalled(broke
         (note,) = overview.notes
         assert "orders-1" in note.text
 
-        assert [one.label for one in after(70).notes] == ["stalled"] * 2  # the consumer hangs
+        (stall,) = after(70).notes  # the consumer hangs
+        assert (stall.label, len(stall.effects)) == ("stalled", 1)
 
         consumer.ack(records[0, 1])
         consumer.ack(records[1, 1])  # leaves out offset 0
@@ -230,3 +231,28 @@ def test_an_overdue_sample_makes_the_health_unknown(admin, monkeypatch):
     sampler.join()
     assert waiting.text == "Unknown: the cluster has not answered for 5 s"
     assert monitor.latest().health.text == "Healthy"
+
+
+def test_a_group_that_pauses_after_failures_has_one_problem_and_no_estimate(broker, admin):
+    stop = threading.Event()
+
+    def handle(record):
+        if record.offset >= 60:
+            raise ConnectionRefusedError("the database is down")
+        stop.wait(0.1)  # so that the lag shrinks for long enough to have a rate
+
+    fill(broker.address, "orders", 200)
+    monitor = Monitor(admin)
+    with Consumer("orders", group_id="billing", bootstrap_servers=broker.address) as consumer:
+        worker = threading.Thread(target=consumer.run, args=(handle,))
+        worker.start()
+        try:
+            until(lambda: admin.describe_group("billing").catch_up_seconds > 0)
+            until(lambda: monitor.refresh() or monitor.latest().health.level == "bad")
+        finally:
+            stop.set()
+            consumer.close()
+            worker.join()
+    (problem,) = monitor.latest().findings
+    assert (problem.label, "the database is down" in problem.text) == ("failing", True)
+    assert monitor.latest().groups["billing"].info.catch_up_seconds == -1

@@ -91,6 +91,13 @@ def test_the_console_waits_for_old_records(broker, outage):
         assert "record 0-7" in browser.open("/topics/t", start="offset", offset=7).text
 
 
+def test_the_console_downloads_and_counts_old_records(broker, outage):
+    with console_for(broker.address) as url, Browser(url) as browser:
+        assert "up to 200 records" in browser.open("/topics/t/delete").text
+        with outage(1):
+            assert len(browser.open("/topics/t/download").html.splitlines()) == 200
+
+
 def test_an_outage_costs_a_share_group_no_attempt(broker, outage):
     with broker.wire() as wire:
         share.configure(wire)
