@@ -37,7 +37,7 @@ async def main():
         raise ValueError(record.offset)
 
     options = {"bootstrap_servers": sys.argv[1], "group_id": "g", "max_attempts": 1}
-    async with AsyncConsumer("t", **options) as consumer:
+    async with AsyncConsumer("t", pause_on_outage=False, **options) as consumer:
         await consumer.run(handle, 3, until_end=True)
 
 asyncio.run(main())

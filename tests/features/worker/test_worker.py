@@ -279,7 +279,7 @@ def test_long_calls_can_be_allowed(shop):
 def test_lone_failing_record_is_dead_lettered_with_its_traceback(shop, function):
     shop.send({"total": -1})
     with shop.worker(function, "--until-end") as process:
-        assert process.wait(WAIT_TIMEOUT_S) == 0
+        assert process.wait(WAIT_TIMEOUT_S) == 3  # nothing has succeeded
         assert b"paused" not in process.stderr.read()
     with Admin(shop.address) as admin:
         (letter,) = admin.list_dead_letters(shop.name, shop.name)

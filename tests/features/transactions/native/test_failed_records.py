@@ -8,7 +8,13 @@ import threading
 
 import pytest
 
-from ringlog.client import InvalidArgument, OutcomeUnknown, ProducerFenced, TransactionAborted
+from ringlog.client import (
+    InvalidArgument,
+    OutcomeUnknown,
+    ProducerFenced,
+    TooManyDeadLetters,
+    TransactionAborted,
+)
 from tests.features.transactions.native.pipeline import dead_letters_of, failing_at, numbers_except
 from tests.fixtures.clients import read
 from tests.fixtures.cutting_proxy import CuttingProxy
@@ -298,6 +304,6 @@ def test_run_ends_when_the_producer_is_fenced(pipeline):
 def test_handler_cannot_ack_in_a_transaction_that_outlasts_it(pipeline):
     pipeline.fill(1)
     consumer = pipeline.consumer()
-    with pipeline.producer().transaction() as tx:
+    with pipeline.producer().transaction() as tx, pytest.raises(TooManyDeadLetters):
         consumer.run(lambda record: tx.ack(consumer, record), until_end=True)
     assert InvalidArgument.__name__ in pipeline.dead_letters()[0][2]
