@@ -10,6 +10,7 @@ import inspect
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, closing, nullcontext
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
@@ -30,6 +31,7 @@ from ringlog.client.record import Record, first_appearance
 from ringlog.client.runtime.arguments import SECONDS, existing_topic
 from ringlog.client.values.json_writer import SHARED_WRITER, encode_plain
 from ringlog.client.values.plain_values import is_plain
+from ringlog.client.values.value_comparison import field_names
 
 MAX_OUTPUTS = 100_000
 MAX_OUTPUT_BYTES = 32 * 1024 * 1024
@@ -37,6 +39,7 @@ MAX_OUTPUT_BYTES = 32 * 1024 * 1024
 TRACE_HEADERS = frozenset({"traceparent", "tracestate", "baggage"})
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_RAW = (bytes, bytearray, memoryview, str)
 _to_json = value_function("json")
 _attributes_of = SHARED_WRITER.attributes_of
 
@@ -133,8 +136,9 @@ def serialized(result: object) -> Serialized:
     """Serialize the result for one record. A generator is run to its end."""
     if result is None or type(result) is bytes or type(result) is Yielded:
         return result
-    if type(result) is dict:
-        return _value_of(result)
+    cls: type = type(result)
+    if cls is dict or _is_value_class(cls):
+        return _json_of(result)
     _check_has_run(result)
     if not isinstance(result, Iterator):
         return _item_of(result)
@@ -143,6 +147,13 @@ def serialized(result: object) -> Serialized:
         for item in result:
             yielded.add(item)
     return yielded
+
+
+@lru_cache(maxsize=256)
+def _is_value_class(cls: type) -> bool:
+    """Return True for a class with fields whose instances are each one output, sent as JSON."""
+    others = (Output, _CheckedOutput, Iterator, *_RAW)
+    return field_names(cls) is not None and not issubclass(cls, others)
 
 
 def _item_of(result: object) -> _Item:
@@ -161,18 +172,18 @@ def _item_of(result: object) -> _Item:
 
 
 def _value_of(value: object) -> bytes | None:
-    if type(value) is dict and (data := _plain_json(value)) is not None:
-        return data  # the serializer would take longer for the same result
-    is_raw = isinstance(value, bytes | bytearray | memoryview | str)
-    return to_bytes("value", value, None if is_raw else _to_json)
+    if value is None or isinstance(value, _RAW):
+        return to_bytes("value", value, None)
+    return _json_of(value)
 
 
-def _plain_json(value: object) -> bytes | None:
+def _json_of(value: object) -> bytes | None:
     try:
-        data = encode_plain(value) if is_plain(value, _attributes_of) else None
-    except Exception:  # noqa: BLE001 the serializer accepts more, or has a clearer error
-        return None
-    return data
+        if is_plain(value, _attributes_of):
+            return encode_plain(value)  # the serializer would take longer for the same result
+    except Exception:  # noqa: BLE001, S110 the serializer accepts more, or has a clearer error
+        pass
+    return to_bytes("value", value, _to_json)
 
 
 def _check_has_run(result: object) -> None:
@@ -205,7 +216,7 @@ def rows_of(
         none_deletes: Whether None is sent as a tombstone.
     """
     timestamp = _timestamp_of(source)
-    trace = tuple(pair for pair in source.headers if pair[0] in TRACE_HEADERS)
+    trace = trace_of(source)
     rows = []
     size_bytes = OVERHEAD_BYTES
     for item in result.items if isinstance(result, Yielded) else (result,):
@@ -233,6 +244,11 @@ def rows_of(
         size_bytes += sum(len(content or b"") for _, content in headers)
     _check_size(size_bytes)
     return tuple(rows), size_bytes + OVERHEAD_BYTES * len(rows)
+
+
+def trace_of(source: Record) -> Headers:
+    """Return the headers that an input passes on to its outputs."""
+    return tuple([pair for pair in source.headers if pair[0] in TRACE_HEADERS])
 
 
 def _with_trace(headers: Headers, trace: Headers) -> Headers:

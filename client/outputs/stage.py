@@ -34,6 +34,7 @@ from ringlog.client.outputs.results import (
     must_await,
     rows_of,
     serialized,
+    trace_of,
 )
 from ringlog.client.outputs.writer import TIMEOUT_MS, OutputWriter
 from ringlog.client.protocol.messages import DescribeTopicRequest, DescribeTopicResponse
@@ -169,23 +170,34 @@ class OutputStage:
         turn = handling.get()
         assert turn is not None
         turn.output = None
-        result = serialized(result)
+        if type(result) is not bytes:  # a worker's function has serialized it already
+            result = serialized(result)
         if block is None:
             return
         if result is None and not self._is_compacted:
             turn.output = (block, record.offset, (), ()), OVERHEAD_BYTES
-        elif (
-            type(result) is bytes
-            and len(result) < MAX_OUTPUT_BYTES
-            and not (record.headers or self._in_flight.keeps_keys)
-            and record.timestamp >= _MIN_TIMESTAMP
-            and self.topic not in self._member.topics
-        ):
+            return
+        if type(result) is bytes and not self._in_flight.keeps_keys:
             # This is what `rows_of` would return, in a fifth of the time.
-            row = (self.topic, result, record.key, None, None, record.timestamp)
-            turn.output = (block, record.offset, (row,), ()), len(result) + 2 * OVERHEAD_BYTES
-        else:
-            turn.output = self._finished(result, block, record)
+            trace = None
+            timestamp = record.timestamp
+            size_bytes = len(result) + 2 * OVERHEAD_BYTES
+            if record.headers:
+                trace = trace_of(record)
+                if len(trace) < len(record.headers):  # another may mark a redriven copy
+                    timestamp = first_appearance(record)[1]
+                size_bytes += len(record.key or b"")
+                for _, content in trace:
+                    size_bytes += len(content or b"")
+            if (
+                size_bytes < MAX_OUTPUT_BYTES
+                and timestamp >= _MIN_TIMESTAMP
+                and self.topic not in self._member.topics
+            ):
+                row = (self.topic, result, record.key, trace, None, timestamp)
+                turn.output = (block, record.offset, (row,), ()), size_bytes
+                return
+        turn.output = self._finished(result, block, record)
 
     def _finished(self, result: Serialized, block: Block, record: Record) -> Finished:
         if self._in_flight.keeps_keys:  # a deserializer has replaced the record's own

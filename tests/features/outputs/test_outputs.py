@@ -30,6 +30,20 @@ class Event:
     number: int
 
 
+@dataclasses.dataclass
+class Countdown:
+    left: int
+
+    def __iter__(self):
+        return self
+
+    def __next__(self):
+        if not self.left:
+            raise StopIteration
+        self.left -= 1
+        return Event(5)
+
+
 def fill_with_keys(pipeline, count, keys=3, partitions=1, **record):
     pipeline.admin.create_topic(pipeline.source, partitions=partitions)
     with BatchProducer(pipeline.address) as producer:
@@ -83,6 +97,16 @@ def test_result_is_sent_with_the_key_timestamp_and_trace_of_its_record(pipeline,
     expected = [b'{"a":1}', b"\xff", "é".encode(), b"[1,2]", b'{"number":5}', b"0", b"false"]
     assert [one.value for one in records] == expected
     assert {(one.key, one.timestamp, one.headers) for one in records} == {(b"0", TIME_MS, (TRACE,))}
+
+
+@pytest.mark.parametrize("headers", [[], [TRACE], [("own", "x")], [("own", None), TRACE]])
+def test_returned_and_yielded_results_are_sent_alike(pipeline, headers):
+    """A returned value takes a shorter path."""
+    fill_with_keys(pipeline, 4, 1, timestamp_ms=TIME_MS, headers=headers)
+    results = [Event(5), Event(5), iter([Event(5)]), Countdown(1)]
+    run(pipeline, "run", lambda record: results[int(record.value)])
+    sent = [(one.value, one.key, one.timestamp, one.headers) for one in stored(pipeline)]
+    assert sent == [(b'{"number":5}', b"0", TIME_MS, (TRACE,) if TRACE in headers else ())] * 4
 
 
 def test_generator_sends_several_and_output_chooses_where(pipeline):
