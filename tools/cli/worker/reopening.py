@@ -86,10 +86,18 @@ class Reopener:
         """Wrap a blocking handler."""
 
         def handle(given: Any) -> object:  # noqa: ANN401 a record or a batch
-            for _ in self._wait_for_turn():
-                time.sleep(CHECK_S)
-            with self._calling():
-                return handler(given)
+            if not self._begin_at_once():
+                for _ in self._wait_for_turn():
+                    time.sleep(CHECK_S)
+            try:
+                if self._values:
+                    self._set_values()
+                result = handler(given)
+            except BaseException as error:
+                self._end_with_error(error)
+                raise
+            self._end()
+            return result
 
         return handle
 
@@ -97,13 +105,30 @@ class Reopener:
         """Wrap a handler that may return an awaitable."""
 
         async def handle(given: Any) -> object:  # noqa: ANN401 as above
-            for _ in self._wait_for_turn():
-                await asyncio.sleep(CHECK_S)
-            with self._calling():
+            if not self._begin_at_once():
+                for _ in self._wait_for_turn():
+                    await asyncio.sleep(CHECK_S)
+            try:
+                if self._values:
+                    self._set_values()
                 result = handler(given)
-                return await result if inspect.isawaitable(result) else result
+                if inspect.isawaitable(result):
+                    result = await result
+            except BaseException as error:
+                self._end_with_error(error)
+                raise
+            self._end()
+            return result
 
         return handle
+
+    def _begin_at_once(self) -> bool:
+        """Count a call as running if nothing has failed. This saves the cost of a generator."""
+        with self._lock:
+            if self._failed_s is not None or self._is_reopening or self._open_error is not None:
+                return False
+            self._running += 1
+            return True
 
     def _wait_for_turn(self) -> Iterator[None]:
         """Yield whenever the caller must sleep. End with its call counted as running, or raise."""
@@ -153,26 +178,30 @@ class Reopener:
         outage.__cause__ = error
         return outage
 
-    @contextmanager
-    def _calling(self) -> Iterator[None]:
-        has_failed = may_be_dead = False
+    def _set_values(self) -> None:
+        values = self._values
+        if _known_values.get() is not values:
+            _known_values.set(values)
+            for variable, value in values.items():
+                variable.set(value)
+
+    def _end(self) -> None:
+        with self._lock:
+            self._running -= 1
+            self._failed_s = None
+
+    def _end_with_error(self, error: BaseException) -> None:
+        if not isinstance(error, Exception):  # a cancellation, for example, is no failure
+            self._end()
+            return
+        may_be_dead = False
         try:
-            if self._values and _known_values.get() is not self._values:
-                _known_values.set(self._values)
-                for variable, value in self._values.items():
-                    variable.set(value)
-            yield
-        except Exception as error:
-            has_failed = True
             may_be_outage = cause_of(error, self._pause_on) in {*OUTAGES, Cause.UNKNOWN}
             may_be_dead = may_be_outage and is_from_held_connection(error)
-            raise
         finally:
             with self._lock:
                 self._running -= 1
-                if not has_failed:
-                    self._failed_s = None
-                elif self._failed_s is None and may_be_dead:
+                if self._failed_s is None and may_be_dead:
                     self._failed_s = time.monotonic()
 
     # -- Called by the main thread or task ---------------------------------------------------

@@ -14,7 +14,9 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import CoroutineType
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from ringlog.client import Record
 from ringlog.tools.cli.exits import Exit
@@ -26,8 +28,8 @@ Handler = Callable[[Any], object]
 log = logging.getLogger("ringlog.worker")
 
 
-class Call(NamedTuple):
-    """One call of the function."""
+class Call(msgspec.Struct, frozen=True):
+    """One call of the function. A struct is several times as quick to create as a named tuple."""
 
     given: Record | list[Record]
     began_s: float
@@ -52,11 +54,12 @@ class UnfinishedCalls:
 
         def handle(given: Record | list[Record]) -> object:
             call = self.latest = Call(given, time.monotonic())
-            self._running_threads.add(threading.get_ident())
+            thread = threading.get_ident()
+            self._running_threads.add(thread)
             try:
                 return handler(given)
             finally:
-                self._running_threads.discard(threading.get_ident())
+                self._running_threads.discard(thread)
                 self._note_end(call)
 
         return handle
