@@ -9,6 +9,7 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
+from multiprocessing.pool import ThreadPool
 
 import pytest
 
@@ -365,12 +366,13 @@ def test_failures_that_another_thread_handles_in_a_callback_cause_no_dead_letter
     assert admin.count_dead_letters("in", "g") == 0
 
 
-def test_a_callback_in_a_pool_releases_no_ack(broker, admin, producer):
+@pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
+def test_a_callback_in_a_pool_releases_no_ack(broker, admin, producer, kind):
     def send(record):
         producer.send("out", output_of(record)).add_done_callback(lambda one: one.exception())
 
-    with ThreadPoolExecutor() as pool, Consumer("in", **settings_of(broker)) as consumer:
-        consumer.run(lambda record: pool.submit(send, record).result(), until_end=True)
+    with kind(2) as pool, Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(lambda record: list(pool.map(send, [record])), until_end=True)
     assert_outcome(broker, admin)
 
 
