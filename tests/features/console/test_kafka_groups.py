@@ -1,8 +1,10 @@
 """The console's pages for a group of Kafka clients, whose id may be any text."""
 
+from ringlog.client import Admin, BatchProducer, Consumer
 from tests.features.kafka import share
-from tests.features.kafka.members import await_coordinator, commit, offsets
+from tests.features.kafka.members import ConsumerMember, await_coordinator, commit, offsets
 from tests.features.kafka.wire import KafkaBroker, batch
+from tests.fixtures.clients import read
 from tests.fixtures.console import console_for
 
 GROUP = "team/a b?%41"
@@ -31,3 +33,31 @@ def test_a_share_group_shows_its_member_and_mode(tmp_path, browser_for):
             page = browser.wait_for("/groups/g", member.member_id[:8])
             assert "shared" in page.text
             assert "earliest" in page.text.partition("share.auto.offset.reset")[2]
+
+
+def test_kafka_members_rule_out_a_pause_and_make_a_redrive_need_force(tmp_path, browser_for):
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire, Admin(broker.address) as admin:
+        broker.create_topic("t")
+        with BatchProducer(broker.address) as producer:
+            producer.send_many("t", [b"a", b"b"])
+        with Consumer("t", group_id="billing", bootstrap_servers=broker.address) as consumer:
+            for record in read(consumer, 2):
+                consumer.reject(record, "declined")
+        await_coordinator(wire)
+        member = ConsumerMember(wire, "member-1")
+        member.join()
+        member.await_partitions(1)
+        assert commit(wire, 1, member=member.id, epoch=member.epoch) == 0
+        with console_for(broker.address) as url, browser_for(url) as browser:
+            page = browser.wait_for("/groups/g", "member-1")
+            assert page.links("Pause") == page.links("Reset offsets") == []
+
+            browser.wait_for("/dead-letters/t/billing", "2 records")
+            resend = browser.open("/dead-letters/t/billing/resend", partition=0, offset=0)
+            redrive = browser.open("/dead-letters/t/billing/redrive")
+            for form, pending in ((resend, 2), (redrive, 1)):
+                assert 'name="force"' in form.html
+                assert "tick the box that forces it" in form.submit(value="c").text
+                assert admin.describe_dead_letters("t", "billing").pending == pending
+                assert form.submit(value="c", force="on").status == 200
+            assert admin.describe_dead_letters("t", "billing").pending == 0

@@ -15,7 +15,7 @@ from ringlog.tools.cli import main
 from tests.features.console.conftest import Browser, Page
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import make_certificate
-from tests.fixtures.console import console_for, fail_records
+from tests.fixtures.console import MARKUP, console_for, fail_records
 from tests.fixtures.processes import running
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
@@ -197,6 +197,25 @@ def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
         admin.deny("ann", "delete", topic="*")
         assert offered() == set(changes) - {"delete", "delete letters", "purge"}
     assert "Add partitions" in web.open("/topics/orders/partitions").text
+
+
+def test_a_pause_needs_its_right_and_the_token_and_its_reason_stays_text(broker, web):
+    key = broker.add_user("ann", "read", topic="orders", group="billing")
+    with broker.admin() as admin:
+        admin.reset_group("billing", "orders", "earliest", create=True)
+        log_in(web, key)
+        pause, resume = (web.open(f"/groups/billing/{verb}") for verb in ("pause", "resume"))
+        for form in (pause, resume):
+            assert "You need the right to alter group billing." in form.text
+            assert form.submit().status == 403
+        admin.allow("ann", "alter", group="billing")
+        assert pause.submit(csrf_token="wrong").status == 403
+        assert admin.describe_group("billing").pause is None
+        pause.submit(reason=MARKUP)
+        assert resume.submit(csrf_token="wrong").status == 403
+        assert admin.describe_group("billing").pause.user == "ann"
+    for path in ("/", "/groups/billing", "/groups/billing/resume"):
+        assert "<img src=x" not in web.wait_for(path, MARKUP).html
 
 
 def test_the_right_to_redrive_offers_only_the_own_group(broker, web):

@@ -58,6 +58,27 @@ def test_a_group_is_paused_reset_and_resumed(broker, browser, admin):
         assert admin.describe_group("billing").pause is None
 
 
+@pytest.mark.parametrize("level", [12, 13])
+def test_a_pause_says_when_it_rules_out_a_rollback(broker, admin, browser_for, monkeypatch, level):
+    admin.reset_group("billing", "orders", "earliest", create=True)
+    monkeypatch.setattr(broker.core._context.registry, "_feature_level", level)
+    with console_for(broker.address) as url, browser_for(url) as browser:
+        form = browser.open("/groups/billing/pause")
+        assert ("can no longer be rolled back" in form.text) == (level == 12)
+        assert "Paused group" in form.submit().text
+    assert admin.cluster_status().feature_level == 13
+
+
+def test_a_compacted_topic_can_be_forced_to_grow(broker, browser, admin):
+    admin.create_topic("prices", config={"cleanup.policy": "compact"})
+    with BatchProducer(broker.address) as producer:
+        producer.send("prices", "1", "tea")
+    form = browser.open("/topics/prices/partitions")
+    assert 'name="force"' in form.html
+    assert "its keys would map to other partitions" in form.submit(total=9).text
+    assert "now has 9 partitions" in form.submit(total=9, force="on").text
+
+
 def test_a_deletion_counts_scheduled_records_and_late_ones(broker, browser, admin):
     with BatchProducer(broker.address) as producer:
         for _ in range(50):
