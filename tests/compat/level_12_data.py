@@ -128,7 +128,10 @@ def check_gaps(address):
         first, *others = admin.describe_topic("wide").partitions
         assert first.gaps == ((3, 3 + GAP), (3 + GAP, 3 + 2 * GAP))
         assert [one.gaps for one in others] == [((0, GAP), (GAP, 2 * GAP))] * (WIDE - 1)
-        assert [one.value for one in reader.replay("wide", TIME_MS + 1)] == [b"1", b"2"]
+        kept = reader.replay("wide", TIME_MS + 1, require_complete=False)
+        assert [one.value for one in kept] == [b"1", b"2"]
+        with pytest.raises(OffsetOutOfRange, match="restored from a backup"):
+            list(reader.replay("wide", TIME_MS + 1))
         with pytest.raises(OffsetOutOfRange, match=r"times up to .*20\.000Z"):
             list(reader.replay("wide", TIME_MS))
 
