@@ -71,5 +71,5 @@ class Coverage:
 def _times_of(extent: Extent) -> tuple[str, str] | None:
     try:
         return (time_of(extent.first_ms), time_of(extent.last_ms)) if extent.first_ms >= 0 else None
-    except (ValueError, OverflowError, OSError):  # producers may choose any timestamp
+    except ValueError, OverflowError, OSError:  # producers may choose any timestamp
         return None

@@ -1,10 +1,10 @@
 # Build from the root of the repository:  docker build -f deploy/Dockerfile -t ringlog .
 # The slim image has no C compiler.
-FROM python:3.11 AS build
+FROM python:3.14 AS build
 COPY . /source
 RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir "/source[console,s3,schemas]"
 
-FROM python:3.11-slim
+FROM python:3.14-slim
 COPY --from=build /opt/ringlog /opt/ringlog
 # The base image has no bytecode, and our user cannot write any, so each health check would compile its imports.
 RUN python -c "import compileall, sysconfig; compileall.compile_dir(sysconfig.get_path('stdlib'), quiet=1)"

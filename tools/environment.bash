@@ -13,9 +13,9 @@
 # Before 4.4, bash takes an empty array for an unset variable.
 [ $((BASH_VERSINFO[0] * 100 + BASH_VERSINFO[1])) -ge 404 ] || set +u
 
-MINIMUM_PYTHON="3.11"
+MINIMUM_PYTHON="3.14"
 NETWORK_ATTEMPTS=3
-UV_VERSION="0.14.0"
+UV_VERSION="0.14.1"
 
 say() { printf '%s\n' "$*" >&2; }
 fail() {
@@ -137,7 +137,8 @@ look_for_python() {
         fail "RINGLOG_PYTHON: $PYTHON does not run, or is older than Python $MINIMUM_PYTHON" \
             "give the full path of the interpreter, or unset RINGLOG_PYTHON"
     fi
-    for candidate in python3.11 python3 python3.12 python3.13 python3.14 python; do
+    # The minimum comes first, as in .python-version: not every requirement has a wheel for 3.15.
+    for candidate in "python$MINIMUM_PYTHON" python3 python3.15 python; do
         python_is_new_enough "$candidate" || continue
         [ -n "$first" ] || first="$candidate"
         if can_make_environments "$candidate"; then
@@ -155,7 +156,7 @@ find_python() {
         look_for_python
     }
     [ -n "$PYTHON" ] || fail "no Python $MINIMUM_PYTHON or newer on PATH ($PATH)" \
-        "install it, or give its path: RINGLOG_PYTHON=/path/to/python3.11 $0"
+        "install it, or give its path: RINGLOG_PYTHON=/path/to/python$MINIMUM_PYTHON $0"
     can_make_environments "$PYTHON" || {
         local version
         version="$("$PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')"

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        python: ["3.11", "3.12", "3.13", "3.14"]
+        python: ["3.14", "3.15"]
         stages: # together, what .ci/run does
           - lint types first docs
           - full --shard 1/4
@@ -33,17 +33,17 @@ jobs:
       - if: failure()
         uses: ./.github/actions/upload-failed-tests
 
-  contributor: # without root, on Debian's own Python, and in a shell that names another cluster
+  contributor: # without root, and in a shell that names another cluster
     runs-on: ubuntu-24.04
     container:
-      image: debian:12
+      image: python:3.14-slim-bookworm
       options: --init
     timeout-minutes: 90
     env:
       RINGLOG_BOOTSTRAP_SERVERS: 127.0.0.1:1
       RINGLOG_CREDENTIALS: /nonexistent.key
     steps:
-      - run: apt-get update && apt-get install -y git gcc openssl procps python3-dev python3-venv xz-utils
+      - run: apt-get update && apt-get install -y git gcc libc6-dev openssl procps xz-utils
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
@@ -61,7 +61,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: docker compose up --build --wait
       - run: pip install .
       - run: tools/check_cluster 127.0.0.1:6001,127.0.0.1:6002,127.0.0.1:6003 "docker compose restart broker\$1"
@@ -97,13 +97,13 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - uses: actions/download-artifact@v5
         with:
           name: wheels-${{ matrix.runner }}
           path: wheelhouse
       - run: grep -E '^ +(duckdb|gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
-      - run: pip install wheelhouse/*-cp312-*.whl -r tests.txt
+      - run: pip install wheelhouse/*-cp314-*.whl -r tests.txt
       - run: rm -r ringlog # or Python would import the sources
       - run: python -m tests.compat.platforms.client_tests -q
 
@@ -116,14 +116,14 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.12"
+          python-version-file: .python-version
       - run: /bin/bash tools/quickstart
       - run: /bin/bash tools/test
 
   alpine: # the recipe of docs/install.md, and then the clients' unit tests
     needs: wheels
     runs-on: ubuntu-24.04
-    container: python:3.12-alpine
+    container: python:3.14-alpine
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
@@ -132,8 +132,8 @@ jobs:
           name: wheels-ubuntu-24.04
           path: wheelhouse
       - run: rm -r ringlog # or Python would import the sources
-      - run: pip install --no-deps wheelhouse/*-cp312-musllinux*.whl
-      - run: pip install click cramjam crc32c kazoo msgspec prometheus-client pyzmq rich webencodings 'backports.zstd; python_version < "3.14"'
+      - run: pip install --no-deps wheelhouse/*-cp314-musllinux*.whl
+      - run: pip install click cramjam crc32c kazoo msgspec prometheus-client pyzmq rich webencodings
       - run: python -c 'import ringlog.broker.server; assert ringlog.speedups.COMPILED' && ringlog --version
       - run: grep -E '^ +(gevent|hypothesis|pandas|polars|pyarrow|pydantic|pytest|pytest-timeout)==' setup.cfg >tests.txt
       - run: apk add gcc musl-dev && pip install lz4 -r tests.txt

@@ -25,7 +25,7 @@ jobs:
           fetch-depth: 0 # the compatibility tests run earlier releases
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - if: matrix.selection == 'peers' # the runner has Go and npm
         uses: mamba-org/setup-micromamba@v2
       # Network faults and power cuts need root.

@@ -79,7 +79,7 @@ class AbsentBackup:
             if not record.checkpoint or record.is_off:
                 return "no"
             expected: _Expected = "yes" if record.complete_ms else "perhaps"
-        except (DamagedState, BadZnode):  # only a backup writes the record
+        except DamagedState, BadZnode:  # only a backup writes the record
             record = BackupRecord()
             expected = "yes"
         if turns_off:

@@ -60,7 +60,7 @@ def expiry_times_ms(path: str) -> list[int]:
             _not_after_ms(base64.b64decode(one))
             for one in _PEM.findall(read_certificate_file(path))
         ]
-    except (StorageError, ValueError, IndexError):
+    except StorageError, ValueError, IndexError:
         return []
 
 

@@ -203,7 +203,7 @@ def _decode(kind: type[M], version: int, data: memoryview, *, has_header: bool) 
     try:
         at = skip_tags(data, 0, items_left) if has_header and layout.has_tags else 0
         message: M = _read(layout, data, at, items_left)[0]
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise Malformed(CUT_SHORT) from None
     except UnicodeDecodeError:
         raise Malformed("a string is not UTF-8") from None

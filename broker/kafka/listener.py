@@ -169,7 +169,7 @@ class KafkaListener:
             if connection.user and connection.is_open:
                 self._check_login(connection)
             connection.advance(now_ms, readable=readable)
-        except (EOFError, OSError):
+        except EOFError, OSError:
             self._close(connection)
         except (Disconnect, Malformed) as error:
             self._close(connection, str(error))
@@ -232,7 +232,7 @@ class KafkaListener:
         for _ in range(ACCEPTS_PER_ITERATION):
             try:
                 link, address = server.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 return
             except OSError as error:
                 # Usually there is no free file descriptor. The next sweep resumes accepting.

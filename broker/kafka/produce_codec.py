@@ -75,7 +75,7 @@ def decode(data: memoryview, version: int) -> Request:
             request.batches.extend(topic.batches)
         if is_flexible and data[at]:
             codec.skip_tags(data, at, items_left)
-    except (struct.error, IndexError):
+    except struct.error, IndexError:
         raise codec.Malformed(codec.CUT_SHORT) from None
     except UnicodeDecodeError:
         raise codec.Malformed("a string is not UTF-8") from None

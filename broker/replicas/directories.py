@@ -335,7 +335,7 @@ def _is_same_partition(directory: Directory, identity: PartitionIdentity) -> boo
     """Return False only if the directory's identity file names another topic."""
     try:
         found = load_partition_identity(directory)
-    except (FileMissing, DamagedState):
+    except FileMissing, DamagedState:
         # A half-created or damaged directory with this name is assumed to be this partition.
         return True
     return found.topic_uuid == identity.topic_uuid
@@ -347,7 +347,7 @@ def _generation_of(
     """Return the newest assignment generation in a closed replica's log, or 0 if it has none."""
     try:
         log = open_partition_log(directory, marks, identity, config, now_ms=0).log
-    except (DamagedLog, DamagedState, FileMissing, ReadFailed):
+    except DamagedLog, DamagedState, FileMissing, ReadFailed:
         return 0  # the log is unreadable, so there is no reason to keep it
     start, entry = log.start_state, log.raft_log.last_of(EntryKind.CONFIGURATION)
     log.close()

@@ -133,6 +133,6 @@ class RetentionClock:
 def _date(time_ms: int) -> str:
     try:
         at = datetime.datetime.fromtimestamp(time_ms / 1000, datetime.UTC)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return f"{time_ms} ms"
     return at.isoformat(" ", "minutes")

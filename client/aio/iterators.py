@@ -15,7 +15,7 @@ from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 T = TypeVar("T")
 
 
-class GeneratorMethods(AsyncGenerator[T, None]):
+class GeneratorMethods(AsyncGenerator[T]):
     """Derives `asend` and `athrow` from a subclass's `__anext__` and `aclose`."""
 
     @property  # type: ignore[misc]  # object declares it as writable
@@ -30,11 +30,11 @@ class GeneratorMethods(AsyncGenerator[T, None]):
     async def athrow(self, *error: Any) -> T:  # noqa: ANN401 the forms that a generator accepts
         """End the iteration, and raise the error."""
         await self.aclose()
-        thrower: AsyncGenerator[T, None] = _unstarted()  # it builds the error from the arguments
+        thrower: AsyncGenerator[T] = _unstarted()  # it builds the error from the arguments
         return await thrower.athrow(*error)
 
 
-async def _unstarted() -> AsyncGenerator[Any, None]:
+async def _unstarted() -> AsyncGenerator[Any]:
     yield
 
 
@@ -68,7 +68,7 @@ class Shielded(GeneratorMethods[T]):
 
     def __init__(
         self,
-        source: AsyncGenerator[Iterable[T], None],
+        source: AsyncGenerator[Iterable[T]],
         yield_to_loop: Callable[[], Awaitable[object]] = lambda: asyncio.sleep(0),
     ) -> None:
         self._source = source

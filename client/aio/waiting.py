@@ -7,7 +7,6 @@ notification wakes all waiters, and each must check its own condition again.
 import asyncio
 import contextlib
 import os
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
@@ -210,10 +209,7 @@ def run_in_thread(
     # Avoid executors: the application may saturate the loop's default one, and program exit waits
     # for the threads of any other.
     try:
-        if sys.is_finalizing():
-            run()  # Python 3.11 would wait forever for the thread to start
-        else:
-            threading.Thread(target=run, name="ringlog-aside", daemon=daemon).start()
-    except RuntimeError:
+        threading.Thread(target=run, name="ringlog-aside", daemon=daemon).start()
+    except RuntimeError:  # as when the interpreter is shutting down
         run()
     return asyncio.wrap_future(outcome, loop=loop)

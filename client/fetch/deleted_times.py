@@ -22,7 +22,7 @@ _LAST_DATE_MS = 253_402_300_799_999
 
 def check_complete(
     find_each: FindEach, partitions: Collection[TopicPartition], since_ms: int, *, option: str
-) -> Generator[Any, Any, None]:
+) -> Generator[Any, Any]:
     """Raise OffsetOutOfRange if a record from `since_ms` on has been deleted.
 
     `option` is how the user accepts an incomplete range.

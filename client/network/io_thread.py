@@ -272,7 +272,7 @@ class Client(Engine):
     def _wake(self) -> None:
         try:
             self._wake_out.send(b"\0")
-        except (BlockingIOError, OSError):
+        except BlockingIOError, OSError:
             # If the socket is full, a wake-up is already pending. If closed, the thread has
             # stopped.
             return

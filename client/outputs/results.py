@@ -124,7 +124,7 @@ async def awaited(pending: Any) -> object:  # noqa: ANN401 an awaitable or an as
     """Return an awaitable's result, or run an async generator to its end."""
     if not isinstance(pending, AsyncGeneratorType):
         return await pending
-    generator: AsyncGenerator[object, None] = pending
+    generator: AsyncGenerator[object] = pending
     yielded = Yielded()
     async with aclosing(generator):
         async for item in generator:

@@ -43,5 +43,5 @@ def _named_ranges(schema: pa.Schema) -> dict[str, range]:
             for index in schema.pandas_metadata["index_columns"]
             if isinstance(index, dict) and index["name"] is not None
         }
-    except (KeyError, TypeError, ValueError):  # pandas did not write it
+    except KeyError, TypeError, ValueError:  # pandas did not write it
         return {}

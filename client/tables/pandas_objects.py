@@ -31,7 +31,7 @@ def to_arrow(column: Any) -> "pa.Array | None":
     """Return a column in Arrow's common type for its cells, if there is one."""
     try:
         return pa.array(column)
-    except (pa.ArrowException, TypeError, ValueError, OverflowError, NotImplementedError):
+    except pa.ArrowException, TypeError, ValueError, OverflowError, NotImplementedError:
         return None
 
 

@@ -118,7 +118,7 @@ class ParquetSource:
         metadata = self._file.metadata.row_group(group)
         try:
             sample = next(self._encoded.iter_batches(_SAMPLE_ROWS, [group], use_threads=False))
-        except (OSError, StopIteration):  # delta encodings cannot be read as dictionaries
+        except OSError, StopIteration:  # delta encodings cannot be read as dictionaries
             sample = next(self._file.iter_batches(_SAMPLE_ROWS, [group], use_threads=False), None)
         columns = [] if sample is None else sample.columns
         arrays = [leaf for column in columns for leaf in leaves(column)]

@@ -74,7 +74,7 @@ def decode_all(decode: Decode | None, values: Iterable[bytes | None]) -> list[An
     """Decode all values, or return None if one does not fit. `RowParser` can then say why."""
     try:
         return None if decode is None else list(map(decode, values))
-    except (msgspec.DecodeError, ValueError, TypeError, ArithmeticError, RecursionError):
+    except msgspec.DecodeError, ValueError, TypeError, ArithmeticError, RecursionError:
         return None
 
 
@@ -121,7 +121,7 @@ class RowParser:
                 row = {name: _nested_field(row, name) for name in self._fields}
             if not self._keeps_surrogates and b"\\u" in data:
                 _check_unicode(row)
-        except (RinglogError, ConnectionError):
+        except RinglogError, ConnectionError:
             raise  # the schema registry has failed, which is no reason to skip a record
         except Exception as error:  # noqa: BLE001 a deserializer can raise anything
             return error

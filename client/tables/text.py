@@ -33,7 +33,7 @@ def to_json(value: object) -> bytes:
     """Encode a parsed value, with NaN and the infinities as Python's `json` writes them."""
     try:
         data = _encode(value)
-    except (UnicodeEncodeError, RecursionError):
+    except UnicodeEncodeError, RecursionError:
         return _encode_by_parts(value)
     # msgspec writes those numbers as null.
     return _encode_by_parts(value) if b"null" in data and not _is_finite(value) else data
@@ -45,7 +45,7 @@ def is_bare_text(value: object) -> bool:
         return False
     try:
         parse_json(value.encode())
-    except (ValueError, ArithmeticError, RecursionError):
+    except ValueError, ArithmeticError, RecursionError:
         return True
     return False
 
@@ -161,8 +161,7 @@ def bytes_field(name: str, data: bytes | None) -> dict[str, str | None]:
 class CsvLines:
     """Formats lines as in RFC 4180.
 
-    Text is always quoted, so that null differs from an empty string, and 1 from "1". The `csv`
-    module can do that only from Python 3.12 on.
+    Text is always quoted, so that null differs from an empty string, and 1 from "1".
     """
 
     def __init__(self, *, guards_formulas: bool = True) -> None:

@@ -41,7 +41,7 @@ def raise_if_several(parse: Callable[[], object], kind: object, check: Check) ->
     """Check each field of an invalid value, and raise InvalidFields if more than one fails."""
     try:
         problems = list(islice(_problems(parse(), kind, check, ""), MAX_FIELDS + 1))
-    except (TypeError, NameError, RecursionError, msgspec.DecodeError):
+    except TypeError, NameError, RecursionError, msgspec.DecodeError:
         return  # the first error is all that can be said
     if len(problems) > 1:
         raise InvalidFields(_text(problems))

@@ -70,7 +70,7 @@ class JsonWriter:
                         return data
             elif is_plain(value, attributes_in_model):
                 return encode_model(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             pass  # the conversion accepts more, or else raises a clearer error
         return encode_plain(self._to_plain(value))
 
@@ -78,7 +78,7 @@ class JsonWriter:
         """Return JSON in the spelling of `json.dumps`, with spaces and in ASCII."""
         try:
             return self._standard.encode(value)
-        except (TypeError, ValueError):  # `default` is called neither for dict keys nor for floats
+        except TypeError, ValueError:  # `default` is called neither for dict keys nor for floats
             return self._standard.encode(to_builtins(self._to_plain(value)))
 
     def _to_plain(self, value: Any, path: str = "$") -> Any:

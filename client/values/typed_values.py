@@ -76,7 +76,7 @@ def own_decoder(cls: object) -> Callable[[bytes], object] | None:
         if getattr(cls, "__parameters__", ()) or any(_unknown_classes(cls)):
             return None
         return json_decoder(cls)
-    except (TypeError, NameError):
+    except TypeError, NameError:
         return None
 
 

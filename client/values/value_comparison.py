@@ -195,7 +195,7 @@ def _is_as_declared(sent: object, received: object, field: tuple[type, str] | No
         return False  # keys such as 1 and "1" have collided
     try:
         return _as_json(sent) == _as_json(received)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

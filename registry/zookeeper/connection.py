@@ -423,7 +423,7 @@ class ZooKeeperLink:
             if self.is_connected:
                 self._handler.leave_server()
             raise LinkLost(f"no response within {self.patience_ms} ms") from error
-        except (NoNodeError, NodeExistsError):
+        except NoNodeError, NodeExistsError:
             self.last_sent_ms = sent_ms
             raise
         except KazooException as error:

@@ -59,7 +59,7 @@ class LossProbe:
         self._link.patience_ms = patience_ms
         try:
             cluster_id, journal = read_head(self._link)
-        except (LinkLost, RegistryRefused):
+        except LinkLost, RegistryRefused:
             return False
         self.stop()
         return resync.compare(known, cluster_id, journal).verdict.is_lost

@@ -64,7 +64,7 @@ class Cluster(NamedTuple):
         """Create the position's topic. A read could make a broker create it without compaction."""
         try:
             self._prepare_at(self.servers, topic)
-        except (errors.NoBrokerReachable, errors.DeadlineExceeded, errors.ReadOnly):
+        except errors.NoBrokerReachable, errors.DeadlineExceeded, errors.ReadOnly:
             if self.standby_servers is None:
                 raise
             self._prepare_at(self.standby_servers, topic)

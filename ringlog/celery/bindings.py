@@ -79,7 +79,7 @@ class Bindings:
                 try:
                     _, exchange, key, queue = _decode_key(record_key)
                     binding = Binding(exchange, key, queue, value.decode())
-                except (msgspec.DecodeError, ValueError, TypeError):
+                except msgspec.DecodeError, ValueError, TypeError:
                     log.warning("ignoring the record %.200r, which is not a binding", record_key)
                 else:
                     found.setdefault(exchange, []).append(binding)

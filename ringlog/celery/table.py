@@ -49,7 +49,7 @@ class Table:
     def _is_current(self, copy: _Copy) -> bool:
         try:
             _, end = self._link.bounds(copy.topic, CHECK_TIMEOUT_MS)
-        except (UnknownTopic, StaleTopic, DeadlineExceeded):
+        except UnknownTopic, StaleTopic, DeadlineExceeded:
             return False
         return end == copy.end
 

@@ -718,7 +718,7 @@ class PubSub(_Closing):
             raise Closed("The pub/sub connection is closed. Create a new one.")
         try:
             yield self._backend
-        except (LoginRefused, SchemaUnavailable):
+        except LoginRefused, SchemaUnavailable:
             raise
         except self._backend.transient_errors as error:
             name = self._backend.config.pubsub_backend

@@ -54,7 +54,7 @@ class MemoryBackend:
 
     async def _stream(
         self, limit: int, offset: int, wait_s: float
-    ) -> AsyncGenerator[list[list[Row]], None]:
+    ) -> AsyncGenerator[list[list[Row]]]:
         end = offset + limit
         while offset < end:
             if records := self.buffer[offset : min(end, offset + _STREAM_RECORDS)]:

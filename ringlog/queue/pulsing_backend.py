@@ -115,7 +115,7 @@ class PulsingBackend:
 
     async def _stream(
         self, limit: int, offset: int, wait_s: float
-    ) -> AsyncGenerator[list[list[Row]], None]:
+    ) -> AsyncGenerator[list[list[Row]]]:
         now = asyncio.get_running_loop().time
         deadline = now() + wait_s
         rows = await self._read(limit, offset, 0)

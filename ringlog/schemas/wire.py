@@ -139,7 +139,7 @@ class Reader:
         try:
             written = graph.graph_of(self._registry, found)
             return decoder(written, self._info, partial(self._versions, number))
-        except (SchemaRefused, SchemaRegistryUnavailable):
+        except SchemaRefused, SchemaRegistryUnavailable:
             raise
         except Exception as error:  # noqa: BLE001 fastavro raises many types for an invalid schema
             return partial(_refuse, str(error))

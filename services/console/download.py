@@ -47,7 +47,7 @@ def records(visit: Visit) -> Response:
     return StreamingResponse(body(), headers=headers, media_type=MEDIA_TYPES[form])
 
 
-def _chunks(visit: Visit, topic: TopicInfo, *, is_csv: bool) -> Generator[bytes, None, None]:
+def _chunks(visit: Visit, topic: TopicInfo, *, is_csv: bool) -> Generator[bytes]:
     wanted = filter_of(visit)
     csv = CsvLines()
     chunk = bytearray(csv.line(RECORD_COLUMNS) if is_csv else b"")

@@ -29,7 +29,7 @@ async def checked_upload(request: Request, csrf_token: str) -> dict[str, bytes]:
             for part in email.message_from_bytes(head + body).walk()
             if isinstance(data := part.get_payload(decode=True), bytes)
         }
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         raise HTTPException(400, "The form is malformed.") from None
     _check_origin(request, form.get("csrf_token", b""), csrf_token)
     return form

@@ -109,7 +109,7 @@ def unescaped(text: str) -> str:
         return text
     try:
         msgspec.json.decode(text, type=msgspec.Raw)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return text
     return _ESCAPE.sub(lambda escape: _character(escape[0]), text)
 

@@ -42,7 +42,7 @@ def events(visit: Visit) -> Response:
     return event_stream(steps())
 
 
-def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], None, None]:
+def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object]]:
     topic = described(visit).info
     wanted = filter_of(visit)
     chosen = chosen_partitions(visit.text("partitions"), topic)

@@ -184,7 +184,7 @@ def url(*segments: object, **query: object) -> str:
 def _time_text(time_ms: int) -> str:
     try:
         moment = datetime.fromtimestamp(time_ms / 1000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return f"{time_ms} ms"
     return f"{moment:%Y-%m-%d %H:%M:%S}" if time_ms >= 0 else "none"
 

@@ -50,7 +50,7 @@ def statistics_of(rows: pa.Table) -> str:
 def _bound(scalar: pa.Scalar) -> object:
     try:
         value = scalar.as_py()
-    except (OverflowError, ValueError):  # a year that Python does not have
+    except OverflowError, ValueError:  # a year that Python does not have
         return None
     match value:
         case datetime() | date():

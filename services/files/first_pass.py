@@ -137,7 +137,7 @@ class FirstPass:
             self._kept.write(len(encoded).to_bytes(_LENGTH_BYTES))
             self._kept.write(encoded)
             self._kept.flush()
-        except (OSError, UnicodeEncodeError):
+        except OSError, UnicodeEncodeError:
             # The temporary folder is full or read-only, or an error quotes text that is not UTF-8.
             self.close()
             return

@@ -58,7 +58,7 @@ class FailoverWatch:
                 continue
             try:
                 self._poll(standby, self._connect(standby))
-            except (LinkLost, RegistryError, OSError):
+            except LinkLost, RegistryError, OSError:
                 problem = f"the arbiter {self._hosts} does not respond or refuses the mirror"
             except RinglogError as error:
                 problem = f"the standby cannot take over yet: {error}"

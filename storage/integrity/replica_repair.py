@@ -114,7 +114,7 @@ class SegmentRepair:
                     self._write()
                 self._find_next_gap()
                 return
-        except (AssertionError, LookupError):
+        except AssertionError, LookupError:
             if not is_stale():
                 raise
         except FileMissing:
@@ -221,7 +221,7 @@ class SegmentRepair:
         try:
             for header, position, _data in batches:
                 self._move_to(position + header.size_bytes, header.next_offset)
-        except (BrokenChain, ReadFailed):
+        except BrokenChain, ReadFailed:
             return
 
     def _move_to(self, position: int, offset: Offset) -> None:
@@ -303,7 +303,7 @@ class SegmentRepair:
                     raise FileMissing(f"{old.name} was removed during the repair")
                 directory.rename(NEW_SEGMENT_NAME, segment_name(segment.base_offset))
                 segment.replace_file(new)
-        except (DiskFull, FileMissing):
+        except DiskFull, FileMissing:
             directory.unlink(NEW_SEGMENT_NAME)
             raise
         directory.sync()

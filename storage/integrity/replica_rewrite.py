@@ -66,7 +66,7 @@ class SegmentRewrite:
         """Return True if the file matches its seal, apart from individually corrupt batches."""
         try:
             self.closed.segment.recheck(self.closed.files, self.closed.epoch_at)
-        except (DamagedLog, FileMissing, ReadFailed):
+        except DamagedLog, FileMissing, ReadFailed:
             return False
         return True
 
@@ -80,7 +80,7 @@ class SegmentRewrite:
         )  # fmt: skip
         try:
             found = plan.run(cached_only=False)
-        except (DamagedLog, FileMissing, ReadFailed):
+        except DamagedLog, FileMissing, ReadFailed:
             return b""
         return b"" if found is None else found.data
 

@@ -57,7 +57,7 @@ class SegmentCheck:
         """
         try:
             return next(self._pieces, 0)
-        except (DamagedLog, AssertionError, LookupError):
+        except DamagedLog, AssertionError, LookupError:
             if self._closed.is_stale():
                 return None
             raise

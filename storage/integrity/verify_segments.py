@@ -255,7 +255,7 @@ class SegmentVerifier:
                 )
                 try:
                     next(batches)
-                except (BrokenChain, StopIteration):
+                except BrokenChain, StopIteration:
                     continue
                 return offset, at
         return None

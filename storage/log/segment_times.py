@@ -76,5 +76,5 @@ def load_segment_times(files: PartitionFiles) -> SegmentTimes | None:
             files.directory, SEGMENT_TIMES_NAME, SegmentTimes,
             format=SEGMENT_TIMES_FORMAT, seed=files.seed,
         )  # fmt: skip
-    except (DamagedState, FileMissing, ReadFailed, WrongDirectory):
+    except DamagedState, FileMissing, ReadFailed, WrongDirectory:
         return None

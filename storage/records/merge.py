@@ -70,7 +70,7 @@ def _merge_run(data: bytes, start: int, offset: int) -> tuple[int, bytes]:
         else:
             try:
                 records = decode_records(data, at, max_decompressed_bytes=MERGED_BYTES)
-            except (CorruptBatch, MissingCodec):
+            except CorruptBatch, MissingCodec:
                 break
             packed = [pack_record(one.value, one.key, one.headers) for one in records]
             contents += packed

@@ -60,7 +60,7 @@ def oldest_in(header: BatchHeader, batch: Buffer, from_offset: int) -> int:
         return NEVER_MS
     try:
         return time_bounds(memoryview(batch), header, from_offset)[0]
-    except (CorruptBatch, MissingCodec):
+    except CorruptBatch, MissingCodec:
         return NO_TIMESTAMP  # it may hold any time, so a reader must get to it and see the error
 
 

@@ -459,7 +459,7 @@ def read_cache(directory: Directory, name: str) -> bytes | None:
     """Return a cache file's contents, or None if it is missing or unreadable."""
     try:
         return read_whole(directory, name)
-    except (FileMissing, ReadFailed):  # FileMissing: replaced during the read
+    except FileMissing, ReadFailed:  # FileMissing: replaced during the read
         return None
 
 

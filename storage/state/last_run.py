@@ -94,7 +94,7 @@ def begin_run(directory: Directory, marks: DurableMarks, *, sync_all: bool) -> R
         ).count
     except FileMissing:
         crashes = 0
-    except (DamagedState, ReadFailed):
+    except DamagedState, ReadFailed:
         crashes = MAX_CRASH_COUNT
     if last_run is LastRun.CLEAN:
         return RunStart(last_run, is_flushed=True, earlier_crashes=crashes)

@@ -119,7 +119,7 @@ class Traffic:
                     for record in consumer.poll(0.05):
                         assert isinstance(record.value, bytes)
                         self.incarnations[-1].setdefault(record.partition, []).append(record.value)
-                except (StaleTopic, UnknownTopic, UnknownPartition):
+                except StaleTopic, UnknownTopic, UnknownPartition:
                     consumer.assign([])
                     self.incarnations.append({})
 

@@ -157,7 +157,7 @@ class Brokers(Replicated):
                 known = VALUES[place : place + len(values)]
                 assert values[: len(known)] == known, "never served"
                 place += len(values)
-        except (LeaderNotAvailable, NotLeader):
+        except LeaderNotAvailable, NotLeader:
             return -1
         return place
 

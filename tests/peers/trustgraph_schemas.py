@@ -77,7 +77,7 @@ async def main():
             try:
                 sent = json.dumps(own.dataclass_to_dict(message))
                 expected = own.dict_to_dataclass(json.loads(sent), cls)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 continue  # TrustGraph cannot carry it
             await done(producer.send(message))
             received = await done(consumer.receive())

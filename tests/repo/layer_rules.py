@@ -85,7 +85,6 @@ LIBRARY_HOMES = {
     "lz4": ("storage/", "tools/stubs/", "tests/"),
     "cramjam": ("storage/", "tests/"),
     "webencodings": ("services/files/", "tools/cli/"),
-    "backports": ("storage/", "services/files/", "tests/"),
     "crc32c": (
         "storage/",
         "client/protocol/framing.py",

@@ -68,7 +68,7 @@ def is_valid(code: str) -> bool:
                 resolve(value)
             case _:
                 return False
-    except (AttributeError, TypeError, InvalidArgument):
+    except AttributeError, TypeError, InvalidArgument:
         return False
     return True
 

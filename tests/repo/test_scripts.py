@@ -88,7 +88,7 @@ def test_zookeeper_script_reports_missing_software_without_installing_it(tmp_pat
         assert option in help_text.stdout
     without_python = machine.run("tools/zookeeper")
     assert without_python.returncode == 1
-    assert "no Python 3.11 or newer on PATH" in without_python.stderr
+    assert "no Python 3.14 or newer on PATH" in without_python.stderr
     machine.command("python3", f'#!/bin/bash\nexec {sys.executable} "$@"\n')
     without_java = machine.run("tools/zookeeper", "--data-dir", str(tmp_path / "zookeeper"))
     assert without_java.returncode == 1
@@ -106,7 +106,7 @@ def test_root_installs_python_and_reports_if_it_is_still_missing(tmp_path: Path)
     assert done.returncode == 1
     assert "install -y --no-install-recommends python3 python3-venv" in machine.apt_calls
     assert machine.apt_calls.startswith("-qq update")
-    assert "no Python 3.11 or newer on PATH" in done.stderr
+    assert "no Python 3.14 or newer on PATH" in done.stderr
     assert "RINGLOG_PYTHON=" in done.stderr
 
 

@@ -72,21 +72,26 @@ def as_text(chart: Chart) -> str:
     """Render `chart` as uncoloured text. Raises ModuleNotFoundError if plotext is missing."""
     import plotext
 
-    plotext.clear_figure()
-    plotext.plotsize(WIDTH, HEIGHT)
-    plotext.theme("clear")
+    figure = plotext.figure
+    figure.clear()
+    plotext.terminal.limit(width=False, height=False)
+    figure.plot_size(WIDTH, HEIGHT)
     for line, marker in zip(chart.lines, itertools.cycle(MARKERS), strict=False):
-        plotext.plot(list(line.x), list(line.y), label=line.name, marker=marker)
+        points = figure.signal(_logarithms(line.x), _logarithms(line.y), marker=marker)
+        figure.draw(points.lines().label(line.name))
     ticks = sorted({tick for line in chart.lines for tick in line.x})
-    plotext.xscale("log")
-    plotext.xticks(ticks, [f"{tick:,}" for tick in ticks])
+    figure.ruler("x").ticks(_logarithms(ticks), [f"{tick:,}" for tick in ticks])
     tens = decades([value for line in chart.lines for value in line.y])
-    plotext.yscale("log")
-    plotext.yticks(tens, [f"{ten:,.9g}" for ten in tens])
-    plotext.title(chart.title)
-    plotext.xlabel(chart.x_label)
-    plotext.ylabel(chart.y_label)
-    return str(plotext.uncolorize(plotext.build()))
+    figure.ruler("y").ticks(_logarithms(tens), [f"{ten:,.9g}" for ten in tens])
+    figure.title(chart.title)
+    figure.label(chart.x_label, "x")
+    figure.label(chart.y_label, "y")
+    return figure.build().string(colorless=True)
+
+
+def _logarithms(values: Sequence[float]) -> list[float]:
+    """With its own logarithmic scale and these ticks, plotext draws all points in one corner."""
+    return [math.log10(value) for value in values]
 
 
 def write_bars(charts: Sequence[Bars], path: Path, kind: str = "png") -> None:

@@ -58,7 +58,7 @@ def _identity(servers: str, credentials: str | None, timeout_ms: int) -> str | N
             return " ".join([cluster.cluster_id, *sorted(one.endpoint for one in cluster.brokers)])
     except AuthenticationFailed:
         return _REFUSED
-    except (NoBrokerReachable, DeadlineExceeded):
+    except NoBrokerReachable, DeadlineExceeded:
         return None
     except RinglogError:
         return _REFUSED

@@ -219,10 +219,7 @@ class LocalCluster:
         """Pause one broker with SIGSTOP, and wait until the signal has taken effect."""
         broker = self.broker(broker_id)
         broker.signal(signal.SIGSTOP)
-        if hasattr(os, "waitid"):
-            os.waitid(os.P_PID, broker.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
-        else:  # macOS, before Python 3.13
-            os.waitpid(broker.pid, os.WUNTRACED)
+        os.waitid(os.P_PID, broker.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     def resume_broker(self, broker_id: int) -> None:
         """Resume a paused broker with SIGCONT."""

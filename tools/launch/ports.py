@@ -20,7 +20,7 @@ def first_ephemeral_port() -> int:
     """Return the lowest port that the kernel assigns to outgoing connections."""
     try:
         return int(_RANGE.read_text().split()[0])
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 32_768
 
 

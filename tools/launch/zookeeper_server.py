@@ -261,7 +261,7 @@ class ZooKeeperServer:
         """
         try:
             return "\nMode: " in self.four_letter("srvr", _PROBE_DEADLINE_S)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
 
     def four_letter(self, word: str, deadline_s: float = _RESPONSE_DEADLINE_S) -> str:

@@ -148,7 +148,7 @@ class Soak:
         while True:
             try:
                 return request()
-            except (UnknownTopic, InvalidArgument):
+            except UnknownTopic, InvalidArgument:
                 raise
             except RinglogError as error:
                 if time.monotonic() > deadline:

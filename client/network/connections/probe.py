@@ -100,7 +100,7 @@ def attempt(
     timeout_s: float,
     clock_s: Callable[[], float],
     progress: ProbeState | None = None,
-) -> Generator[ConnectWait | ProbeResult, None, None]:
+) -> Generator[ConnectWait | ProbeResult]:
     """Probe the given addresses with staggered, overlapping connects.
 
     Yields a `ConnectWait` whenever the caller must wait, and finally the result. The caller must

@@ -197,7 +197,7 @@ class PulsarBackend(Backend):
                 self._admin("GET", "clusters")
         except LoginRefused:
             raise
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
 
     def _paths(self, topic: Topic) -> tuple[str, str, str]:

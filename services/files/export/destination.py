@@ -6,17 +6,13 @@ import os
 import secrets
 import sys
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
 from ringlog.client.errors import ClientError, InvalidArgument, RinglogError
 from ringlog.storage.fs.cross_platform import flush_path
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 STANDARD_OUTPUT = "-"
 COMPRESSORS = (".gz", ".bz2", ".xz", ".zst")

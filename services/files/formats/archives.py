@@ -1,20 +1,15 @@
 """Recognize binary input by its first bytes, and decompress it with bounded memory."""
 
 import re
-import sys
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from itertools import chain
 from pathlib import Path
 from typing import Protocol
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.services.files.formats.lines import CHUNK_BYTES, chunks_of
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 CODECS = {f"compressed with {name}": name for name in ("gzip", "bzip2", "xz", "zstd")}
 """The kinds that `decompressed` reads, and the name that it takes for each."""
@@ -82,7 +77,7 @@ def is_avro_file(path: Path) -> bool:
             kind, chunks = kind_of(chunks_of(stream, lambda _size: None), b"\n")
             if kind in CODECS:
                 kind, _ = kind_of(decompressed(chunks, CODECS[kind]), b"\n")
-    except (OSError, InvalidArgument):
+    except OSError, InvalidArgument:
         return False  # the error is reported when the file is sent
     return kind == AVRO
 

@@ -338,7 +338,7 @@ class CsvReader:
             return None
         try:
             values = self._json_rows(block) if self.as_json else block.rows
-        except (InvalidArgument, ValueError):
+        except InvalidArgument, ValueError:
             return None
         keys = self._cells(rows, self._key_column, self.key_field)
         return keys, values, self._cells(rows, self._time_column, self.time_field)

@@ -138,5 +138,5 @@ class JsonArray:
 def _compact(item: bytes) -> bytes:
     try:
         return msgspec.json.format(item, indent=-1)
-    except (msgspec.DecodeError, RecursionError):  # it has NaN, or half of a surrogate pair
+    except msgspec.DecodeError, RecursionError:  # it has NaN, or half of a surrogate pair
         return _STRING_OR_SPACE.sub(rb"\1", item)

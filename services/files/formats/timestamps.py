@@ -60,7 +60,7 @@ class TimeParser:
             _check_pattern(self._pattern)
         try:
             self._zone = None if zone is None else UTC if zone == "UTC" else ZoneInfo(zone)
-        except (ZoneInfoNotFoundError, ValueError, OSError):
+        except ZoneInfoNotFoundError, ValueError, OSError:
             hint = "for example UTC or Europe/Berlin"
             raise InvalidArgument(f"unknown --timestamp-zone {zone!r}", hint=hint) from None
 
@@ -88,7 +88,7 @@ class TimeParser:
             is_utc_implied = self._zone is UTC and moments[0].tzinfo is None
             epoch = _EPOCH.replace(tzinfo=None) if is_utc_implied else _EPOCH
             times = [(moment - epoch) // _MILLISECOND for moment in moments]
-        except (ValueError, TypeError):  # the latter if only one side of the `-` has a zone
+        except ValueError, TypeError:  # the latter if only one side of the `-` has a zone
             return None
         # Without a hyphen after the year, as in 20260131, the text may count as a number.
         if {text[4] for text in texts} != {"-"} or min(times) < 0:
@@ -171,7 +171,7 @@ def _check_pattern(pattern: str) -> None:
     sample = datetime(2026, 1, 31, tzinfo=UTC)
     try:
         has_year = time.strptime(sample.strftime(pattern), pattern).tm_year == sample.year
-    except (ValueError, re.error):
+    except ValueError, re.error:
         has_year = False
     if not has_year:
         raise InvalidArgument(

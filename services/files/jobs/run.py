@@ -95,7 +95,7 @@ class FileJob:
             for task in others:
                 for step in self._steps(task, contents, on_read):
                     self.writer.add(step)
-        except (RinglogError, OSError):
+        except RinglogError, OSError:
             self.writer.commit()  # the rows before a bad one; a failed commit has left no steps
             raise
         self.writer.commit()

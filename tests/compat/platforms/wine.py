@@ -25,7 +25,7 @@ WINE_SERVER = "/usr/lib/wine/wineserver64"
 COMPILER = "x86_64-w64-mingw32-gcc"
 PACKAGES = ("wine64", "gcc-mingw-w64-x86-64-win32")
 """The Debian packages with those programs. The Python comes from conda-forge, by micromamba."""
-PYTHON_VERSION = "3.12"
+PYTHON_VERSION = "3.14"
 TEST_PACKAGES = {
     *("celery", "deltalake", "duckdb", "gevent", "hypothesis", "pandas", "polars", "pyarrow"),
     *("django", "pydantic", "pytest", "pytest-timeout", "sqlalchemy"),

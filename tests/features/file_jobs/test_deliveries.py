@@ -8,6 +8,7 @@ import shutil
 import socket
 import subprocess
 import sys
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -16,11 +17,6 @@ from ringlog.client import BatchProducer
 from ringlog.storage import portable
 from tests.features.file_jobs.conftest import append
 from tests.features.file_jobs.test_kinds_of_files import CSV, DELIVERIES, write
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 CODECS = {".gz": gzip, ".bz2": bz2, ".xz": lzma, ".zst": zstd}
 sees_writers = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

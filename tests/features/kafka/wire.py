@@ -115,7 +115,7 @@ class Wire:
         """Wait for the next byte, and return True if the connection ends instead."""
         try:
             return self._stream.read(1) == b""
-        except (ConnectionResetError, ssl.SSLError):
+        except ConnectionResetError, ssl.SSLError:
             return True
 
 

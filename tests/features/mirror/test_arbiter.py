@@ -50,7 +50,7 @@ def accepts_writes(site):
     with site.broker.client() as client:
         try:
             client.produce("orders", encode_batch([b"probe"]))
-        except (errors.ReadOnly, errors.Busy):
+        except errors.ReadOnly, errors.Busy:
             return False
         except errors.RequestTimedOut as error:
             # The lease can end between the append and the response.

@@ -69,7 +69,7 @@ def has_exited(data_dir):
     """Whether the broker that last locked `data_dir` is gone."""
     try:
         stat = Path(f"/proc/{int((data_dir / 'lock').read_text())}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
     return stat.rpartition(")")[2].split()[0] == "Z"
 

@@ -100,7 +100,7 @@ def send_and_receive(random):
     for name, (encode, decode) in formats(cls, registry, check_every_value=True).items():
         try:
             data = encode(value)
-        except (ValueError, SerializationFailed, SchemaError):
+        except ValueError, SerializationFailed, SchemaError:
             if not types.is_risky:
                 raise
         else:

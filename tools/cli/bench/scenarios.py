@@ -876,7 +876,10 @@ def _queue(data_dir: Path | None, **sizes: int) -> Outcome:
     ringlog flushes the records to disk, and Pulsing keeps them in memory.
     """
     if not queue.has_pulsing():
-        say(f"skipping Pulsing: it is not installed ({install_packages_command('pulsing')})")
+        # It asks for a pydantic that has no build for Python 3.14, but works with the current one.
+        command = install_packages_command("--no-deps", "pulsing")
+        needs = install_packages_command("aiohttp", "hyperparameter", "uvloop")
+        say(f"skipping Pulsing: it is not installed ({command}, and {needs})")
     return of_comparisons(queue.measure(data_dir, **sizes))
 
 

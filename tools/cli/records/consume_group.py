@@ -55,7 +55,7 @@ def check_output(group_id: str | None, *, ack: bool, peek: bool) -> None:
 def _writes_to_pipe() -> bool:
     try:
         mode = os.fstat(sys.stdout.fileno()).st_mode
-    except (OSError, ValueError):  # a program has replaced it with an object of its own
+    except OSError, ValueError:  # a program has replaced it with an object of its own
         return False
     return stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 

@@ -66,7 +66,7 @@ def check_options(source: InputFormat) -> None:
         raise InvalidArgument("--columns has an empty name", hint="for example --columns id,total")
     try:
         "".encode(source.encoding or "utf-8")
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise InvalidArgument(
             f"unknown encoding {source.encoding!r}", hint="for example cp1252, latin-1 or utf-16"
         ) from None

@@ -55,7 +55,7 @@ def _members(server: Endpoint) -> list[Endpoint]:
     """Expand a name with several addresses, such as that of a headless service in Kubernetes."""
     try:
         found = socket.getaddrinfo(server.host, server.port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return [server]
     # One server may have both an IPv4 and an IPv6 address, so count only one family.
     hosts = sorted({str(row[4][0]) for row in found if row[0] == found[0][0]})

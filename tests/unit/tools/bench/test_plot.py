@@ -7,7 +7,7 @@ def test_text_chart_has_distinct_markers_and_axis_labels() -> None:
     lines = [Line("one", [1, 64, 4096], [5, 300, 20_000]), Line("two", [1, 4096], [9, 90_000])]
     drawn = as_text(Chart("Rates", "records per batch", "records/s", lines))
     assert "\x1b" not in drawn
-    for text in ("Rates", "** one", "oo two", "64", "4,096", "records per batch", "10,000"):
+    for text in ("Rates", "* one", "o two", "64", "4,096", "records per batch", "10,000"):
         assert text in drawn
 
 

@@ -129,12 +129,12 @@ class ListReader:
 
 def replay(
     start: Bound = None, end: Bound = None, *, reader: ListReader | None = None
-) -> Generator[Record, None, None]:
+) -> Generator[Record]:
     """Run a replay by position, the way `Consumer.replay` does."""
     return drive(Replay("t", start, end, timeout_ms=3_000, exact=False), reader or ListReader())
 
 
-def drive(replay: Replay, reader: ListReader) -> Generator[Record, None, None]:
+def drive(replay: Replay, reader: ListReader) -> Generator[Record]:
     with reader:
         done(replay.begin(cast("ConsumerCore", reader)))
         while (records := done(replay.next_records(cast("ConsumerCore", reader)))) is not None:
