@@ -116,7 +116,8 @@ class PlanMove(msgspec.Struct, frozen=True):
     def of(cls, found: cluster.PlanMove) -> Self:
         """Convert from the wire message."""
         fields = {name: getattr(found, name) for name in cls.__struct_fields__}
-        return cls(**fields | {"before": tuple(found.before), "after": tuple(found.after)})
+        fields.update(before=tuple(found.before), after=tuple(found.after))
+        return cls(**fields)
 
 
 class ClusterStatus(msgspec.Struct, frozen=True):

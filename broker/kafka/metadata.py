@@ -208,13 +208,14 @@ async def describe_topic_partitions(
         left = topic.partitions[max(0, start.partition_index) if name == start.topic_name else 0 :]
         page = [
             replicas.DescribeTopicPartitionsResponsePartition(
-                **asdict(row) | {"error_code": 0}, eligible_leader_replicas=(), last_known_elr=()
+                **{**asdict(row), "error_code": 0}, eligible_leader_replicas=(), last_known_elr=()
             )
             for row in left[:room]
         ]
         if page or not left:
-            fields = {"partitions": page, "topic_authorized_operations": _rights(call, topic)}
-            rows.append(replicas.DescribeTopicPartitionsResponseTopic(**asdict(topic) | fields))
+            fields = asdict(topic)
+            fields.update(partitions=page, topic_authorized_operations=_rights(call, topic))
+            rows.append(replicas.DescribeTopicPartitionsResponseTopic(**fields))
         if len(left) > room:
             cursor = replicas.DescribeTopicPartitionsResponseCursor(
                 name, left[room].partition_index

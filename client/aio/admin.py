@@ -42,7 +42,8 @@ def _async_method(
 
     @functools.wraps(method, assigned=("__name__", "__doc__", "__annotations__"))
     async def call(self: "AsyncAdmin", /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await self._run(getattr(self._calls, name)(*args, **kwargs))
+        result: T = await self._run(getattr(self._calls, name)(*args, **kwargs))
+        return result
 
     call.__qualname__ = f"AsyncAdmin.{name}"
     return call

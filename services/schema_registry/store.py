@@ -54,7 +54,7 @@ class Store:
         self._topic, self._topic_uuid = topic, b""
         self._is_mirrored = False
         self._lock = threading.Lock()
-        settings = self.settings | {"credentials": credentials}
+        settings: dict[str, Any] = self.settings | {"credentials": credentials}
         with ExitStack() as stack:
             self.admin = stack.enter_context(Admin(**settings))
             self._consumer = stack.enter_context(Consumer(on_lost=accept_gaps, **settings))
