@@ -16,14 +16,14 @@ log = logging.getLogger("ringlog.client")
 
 
 @dataclass
-class SkipTotals:
+class _Totals:
     """The messages of all idempotent handlers in this process."""
 
     skipped: int = 0
     handled: int = 0
 
 
-totals = SkipTotals()
+totals = _Totals()
 _lock = RLock()
 
 

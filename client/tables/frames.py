@@ -139,7 +139,8 @@ class _CellWriter(JsonWriter):
 
     def __init__(self) -> None:
         super().__init__(nan_as_null=True)
-        del self._attributes[bytes]  # so that a dict with such keys reaches `_to_key`
+        # So that a dict with such keys reaches `_to_key`.
+        del self._attributes[bytes], self._beside_models[bytes]
 
     def _to_plain(self, value: Any, path: str = "$") -> Any:
         if isinstance(value, float) and math.isinf(value):

@@ -36,6 +36,7 @@ from ringlog.client.producer import delivery
 from ringlog.client.producer import sync as producer
 from ringlog.client.protocol.groups import LIMITS
 from ringlog.client.protocol.health import Problem
+from ringlog.client.protocol.record_counts import RecordCount
 from ringlog.client.runtime import config
 from ringlog.storage import types
 
@@ -54,6 +55,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         cluster_info.StopCheck,
         cluster_info.Plan,
         cluster_info.PlanMove,
+        RecordCount,
         group_info.GroupListing,
         group_info.GroupInfo,
         group_info.GroupMember,

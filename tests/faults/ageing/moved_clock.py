@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from ringlog.broker.backup.threads import Threads
+from ringlog.broker.network import reactor
 from ringlog.broker.peers.heartbeats import BrokerHeartbeats
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.client.network import engine
@@ -81,6 +82,7 @@ def _run_ringlog():
     _keep_raft_in_real_time(calendar)
     time.time_ns = calendar.moved(time.time_ns)
     time.monotonic_ns = calendar.moved(time.monotonic_ns)
+    reactor.monotonic_ns = time.monotonic_ns
     engine.monotonic_ns = time.monotonic_ns  # for the clients inside the broker
     Threads.monotonic_s = lambda _self: time.monotonic_ns() / 1e9
     return main()

@@ -24,6 +24,7 @@ def calendar(tmp_path, monkeypatch):
     calendar = Calendar(tmp_path / "days")
     for name in ("time_ns", "monotonic_ns"):
         monkeypatch.setattr(time, name, calendar.moved(getattr(time, name)))
+    monkeypatch.setattr("ringlog.broker.network.reactor.monotonic_ns", time.monotonic_ns)
     return calendar
 
 

@@ -78,8 +78,8 @@ def redrive_for_one_group(site):
     """Write the key `a` to a compacted topic, and a copy of it for the group `g` alone."""
     gaps.create(site.address, ["a"])
     gaps.compact(site.address)  # the copy goes to a new segment
-    with consumer_of(site.address, "t", group_id="g", max_attempts=1) as consumer:
-        consumer.run(lambda _: 1 / 0, until_end=True)
+    with consumer_of(site.address, "t", group_id="g") as consumer:
+        consumer.run(consumer.reject, until_end=True)
     assert site.admin.redrive("t", "g", only_this_group=True).redriven == 1
 
 

@@ -28,16 +28,17 @@ def measured(space: DiskSpace, free_bytes: int, times: int = 1) -> None:
         space.measured(free_bytes, space.begin_measurement(0))
 
 
-def test_full_and_recovered_disk_are_each_announced_once() -> None:
+def test_a_full_disk_is_announced_again_only_when_its_shortage_changes() -> None:
     table, space = Table(), DiskSpace(80)
     reports = DiskReports(table, space, 1)
     measured(space, 80)
     assert (reports.publish(), reports.is_full(1), table.announcements) == (False, False, 1)
-    for free_bytes in (79, 60, 40):
+    for free_bytes, announcements in ((79, 2), (79, 2), (40, 3), (40, 3)):
         measured(space, free_bytes)
-        assert (reports.publish(), reports.is_full(1), table.announcements) == (True, True, 2)
+        assert (reports.publish(), reports.is_full(1)) == (True, True)
+        assert (table.announcements, reports.lacking_bytes(1)) == (announcements, 160 - free_bytes)
     measured(space, 1000, RECOVERY_MEASUREMENTS)
-    assert (reports.publish(), reports.is_full(1), table.announcements) == (False, False, 3)
+    assert (reports.publish(), reports.is_full(1), table.announcements) == (False, False, 4)
     assert reports.full() == {}
 
 

@@ -30,7 +30,7 @@ for call in (
         call()
     except KeyboardInterrupt:
         print("ended", flush=True)
-os._exit(0)
+os.execv(sys.executable, ["python", "-c", ""])  # any exit would wait for the send
 """
 
 

@@ -1,6 +1,7 @@
 """The bounds of a replay, tested with an in-memory consumer."""
 
 from collections.abc import Generator, Iterable, Mapping
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -35,6 +36,10 @@ class ListReader:
     _skipped_count = 0
     _on_lost = None
     _config = ConsumerConfig(value_deserializer=bytes)
+    _client = SimpleNamespace(
+        network=SimpleNamespace(metadata=SimpleNamespace(gaps=lambda *_: ())),
+        config=SimpleNamespace(request_timeout_ms=3_000),
+    )
     beyond = 2
     """The number of records appended after the replay started."""
 
