@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from ringlog.client.errors import UnsupportedVersion
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import (
     ApiKey,
@@ -52,4 +53,6 @@ class ScriptedCluster:
                 for p, leader in self.leaders_seen_by[number].items()
             ]
             return DescribeTopicResponse("t", UUID, "online", 1, {}, [], described)
+        if api is ApiKey.COUNT_RECORDS:
+            return UnsupportedVersion("this broker does not count records")
         return None
