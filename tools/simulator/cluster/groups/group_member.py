@@ -71,6 +71,7 @@ class _Consumer(ConsumerCore):
         group = config.group
         assert group is not None, "the consumer must have a group"
         self._client = client.as_client
+        self._clock = client.clock
         self._config = config
         self._fetcher = config.fetcher(client.config, rng)
         self._agent = FetchAgent(
@@ -108,6 +109,9 @@ class _Consumer(ConsumerCore):
 
     def _check_open(self) -> None:
         """Skip the check for a closed consumer, which the simulation does not need."""
+
+    def _now_ms(self) -> int:
+        return self._clock.monotonic_ms()
 
     def nudge(self) -> None:
         """Wake the group agent, as the polling thread of a real consumer does."""
