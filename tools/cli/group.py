@@ -39,6 +39,7 @@ from ringlog.tools.cli.output import (
     print_json,
     print_table,
     say,
+    say_paragraph,
     say_verbatim,
     time_text,
 )
@@ -276,7 +277,7 @@ def reset(
         if dry_run:
             print_table(("partition", "current offset", "new offset"), rows)
             for line in _effects(group_id, preview, "would"):
-                say(line)
+                say_paragraph(line)
             is_busy = not force and any(
                 one.group_id == group_id and one.members and not one.pause
                 for one in admin.list_groups()
@@ -293,7 +294,7 @@ def reset(
         admin.reset_group(group_id, topic, preview.offsets, force=force, create=create)
     print_table(("partition", "old offset", "new offset"), rows)
     for line in _effects(group_id, preview, "will"):
-        say(line)
+        say_paragraph(line)
 
 
 @command.command()

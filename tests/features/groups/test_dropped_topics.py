@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from ringlog.client import Admin, AsyncAdmin, Consumer
+from ringlog.client import Admin, AsyncAdmin, Consumer, UnknownGroup
 from ringlog.client.errors import (
     GroupNotEmpty,
     InvalidArgument,
@@ -76,9 +76,11 @@ def test_the_dead_letters_stay_and_the_offsets_are_gone_after_a_restart(tmp_path
         asyncio.run(forget())
     with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
         assert offsets(admin) == {"invoices": 2}
-        assert admin.redrive("refunds", "mail").redriven == 1
+        with pytest.raises(UnknownGroup, match="no longer reads refunds"):
+            admin.redrive("refunds", "mail")
         with worker(broker.address, "refunds") as consumer:
             assert read(consumer, bool)[0].offset == 0
+        assert admin.redrive("refunds", "mail").redriven == 1
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])

@@ -103,7 +103,7 @@ def test_record_shows_the_whole_value_the_headers_and_the_traceback(broker, pipe
         with BatchProducer(broker.address) as producer:
             producer.send("orders", value, headers=[("trace", b"abc")])
         settings = {"group_id": "billing", "bootstrap_servers": broker.address, "max_attempts": 1}
-        with Consumer("orders", **settings) as consumer:
+        with Consumer("orders", pause_on_outage=False, **settings) as consumer:
             consumer.run(lambda record: {}["sku"], until_end=True)
         until(lambda: admin.count_dead_letters("orders", "billing") == 1)
     arguments = ("dlq", "show", "orders", "billing", "--record", "0@0", "-b", broker.address)
