@@ -145,7 +145,8 @@ def test_a_record_is_delivered_before_the_bookkeeping(address, consume, group_id
             done.result()
     python = min(costs, key=len)
     assert not {"Fetcher.build_requests", "GroupCore.step"} & set(python)
-    assert len(python) <= 180, " ".join(python)
+    # Only Python 3.14 needs that method (see `signal_safe`).
+    assert len(python) - python.count("_NativeRLock.__enter__") <= 180, " ".join(python)
 
 
 def test_fetching_continues_while_the_application_is_busy(address):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import AsyncConsumer, Record
+from ringlog.client import AsyncConsumer, InvalidArgument, Record
 from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
@@ -129,6 +129,9 @@ def test_commit_while_handling_an_exception_does_not_ack_the_current_record(
         if not fails:
             consumer.commit()
         assert consumer.committed(TOPIC, 0) == committed
+        if fails:
+            with pytest.raises(InvalidArgument, match="LookupError was being handled"):
+                consumer.close()
 
 
 def test_commit_in_on_revoke_acks_nothing_after_an_application_error(tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from ringlog.client import Admin, AsyncAdmin, Consumer, UnknownGroup
+from ringlog.client import Admin, AsyncAdmin, Consumer
 from ringlog.client.errors import (
     GroupNotEmpty,
     InvalidArgument,
