@@ -101,6 +101,11 @@ class PollLiveness:
         return self._last is not None and self._last() is thread
 
     @property
+    def is_caller_last(self) -> bool:
+        """Whether the calling thread was the last to poll."""
+        return self.is_last(threading.current_thread())
+
+    @property
     def is_main_last(self) -> bool:
         """Whether the main thread was the last to poll."""
         return self.is_last(threading.main_thread())

@@ -9,6 +9,9 @@ from ringlog.client.consumer.sync import Consumer
 from ringlog.client.fetch.gaps import Lost, accept_gaps
 from ringlog.client.network.io_thread import Client, monotonic_ms
 from ringlog.client.network.shared_io import SharedIo
+from ringlog.client.record import Record
+from ringlog.client.runtime.forks import FORK_MARK
+from ringlog.client.runtime.green import let_others_run
 from ringlog.client.runtime.signal_safe import Monitor
 
 _OUTAGE_MS = 4_000
@@ -48,6 +51,39 @@ class SharedConsumer(Consumer):
         super()._begin(config, self._io.open(client.config, group_id), on_lost, changed)
         self._fetcher.uses_sessions = False
         self._in_flight.timeouts.is_applications = False
+
+    def next_record(self, timeout: float, min_leases: int) -> Record | None:
+        """Do one step of an iteration, or return None after `timeout` seconds. One thread calls it.
+
+        Unlike those of a larger `poll`, the records that wait for later calls stay the consumer's.
+        Their ack timeouts have not started, and they return to the group if the calls stop.
+        `min_leases` is how many to lease ahead in `shared` mode, however slow the application is.
+        """
+        if not self._may_pop:
+            let_others_run()
+            self._client.check_not_io_thread("receive()")
+            if self._group is not None:
+                self._group.core.backlog.note_poll(min_leases)
+            self._run(self._poller.fill(monotonic_ms() + int(timeout * 1000)))
+        try:
+            record = self._prefetched.pop()
+        except IndexError:  # none came, or the I/O thread has just returned them to the group
+            return None
+        if self._group is not None:
+            self._in_flight.current = record
+        return record
+
+    @property
+    def _may_pop(self) -> bool:
+        """Whether a record is prefetched, and `fill` would have nothing to do before it."""
+        if not (self._prefetched and FORK_MARK[0]) or self._closed:
+            return False
+        if self._group is None:
+            return True
+        core = self._group.core
+        if core.has_events or not self._group.liveness.is_caller_last:
+            return False
+        return core.member.session_left_ms(monotonic_ms()) > 0
 
     def close(self, timeout: float | None = None) -> None:
         """See `Consumer.close`. In an outage, only the first of several waits for the brokers."""

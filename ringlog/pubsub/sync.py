@@ -459,8 +459,10 @@ class Consumer(_Closing, Generic[T]):
     def acknowledge(self, message: Message[T]) -> None:
         """Mark a message as processed. Only the first answer to a message counts."""
         if entry := self._take(message, processed=True):
-            with self._redelivered_on_failure():
+            try:  # `_redelivered_on_failure` would take as long as the ack
                 self._ack_copies(entry)
+            except self._transient as error:
+                self._reconnect(error)
 
     def negative_acknowledge(self, message: Message[T], reason: object = "") -> None:
         """Have a message delivered again after a delay, or dead-letter it after `max_attempts`."""
@@ -525,8 +527,11 @@ class Consumer(_Closing, Generic[T]):
         try:
             yield
         except self._transient as error:
-            with self._receiving:
-                self._reconnect_at = monotonic() + self._link.failed(error)
+            self._reconnect(error)
+
+    def _reconnect(self, error: Exception) -> None:
+        with self._receiving:
+            self._reconnect_at = monotonic() + self._link.failed(error)
 
     def _dead_letter(self, entry: _Unacked, reason: str) -> None:
         target = self._subscription.dead_letters

@@ -132,6 +132,27 @@ class TestRinglog(Conformance):
         (progress,) = admin.describe_group(f"tg.q2.flow.{name}..billing").partitions
         assert progress.committed == 1
 
+    def test_consumer_that_stalls_keeps_only_the_message_it_has(self, pubsub, topic):
+        stalled = pubsub.create_consumer(topic, "workers", Job)
+        send(pubsub, topic, *range(300))
+        for _ in range(100):  # quick work makes it lease and decode many messages ahead
+            stalled.acknowledge(receive(stalled))
+        held = receive(stalled)
+        other = pubsub.create_consumer(topic, "workers", Job)
+        rest = [receive(other) for _ in range(199)]
+        assert {one.attempt for one in rest} == {1}
+        assert sorted(one.value().number for one in [held, *rest]) == list(range(100, 300))
+
+    @pytest.mark.parametrize("kind", ["shared", "failover"])
+    def test_only_a_received_message_times_out(self, pubsub, topic, kind):
+        limits = {"ack_timeout_ms": 1000, "max_attempts": 1, "prefetch": 10}
+        consumer = pubsub.create_consumer(topic, "w", Job, "latest", kind, **limits)
+        letters = pubsub.create_consumer(dead_letter_topic(topic, "w"), "audit", Job, "earliest")
+        send(pubsub, topic, 1, 2, 3)
+        assert receive(consumer).value() == Job(1)
+        assert receive(letters).value() == Job(1)
+        assert take(consumer, 2) == [2, 3]
+
     def test_subscription_type_changes_only_while_it_has_no_consumer(self, pubsub, topic):
         with pubsub.create_consumer(topic, "billing", Job), pytest.raises(SubscriptionBusy):
             pubsub.create_consumer(topic, "billing", Job, consumer_type="failover")
