@@ -28,7 +28,6 @@ _NUMBERS = (int, float)
 _UUID_VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
 _CHECKING_WRITER = JsonWriter(check_every_value=True)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_NAIVE_EPOCH = _EPOCH.replace(tzinfo=None)
 _MILLISECOND = timedelta(milliseconds=1)
 _END_OF_9999_MS = 253_402_300_800_000
 _LIKE_SECONDS = (1e9, 1e10)
@@ -148,19 +147,31 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
                 f"the payload cannot be encoded as JSON: {error}",
                 hint="use dicts, lists, strings, numbers, dataclasses and models, or pass bytes",
             ) from error
-        sent_at = _NAIVE_EPOCH + timedelta(0, 0, 0, self.timestamp)  # a keyword is slower
-        headers: dict[str, str | bytes | None] = {
-            "ce_specversion": _SPEC_VERSION,
-            "ce_id": self.id,
-            "ce_source": self.source,
-            "ce_type": self.type,
-            "ce_time": sent_at.isoformat() + "Z",
-            "ce_dataversion": self.version,
-            _CONTENT_TYPE: _BINARY if is_binary else _JSON,
-        }
+        return {"value": value, "headers": self._to_headers(_BINARY if is_binary else _JSON)}
+
+    def _to_headers(self, content_type: str) -> Headers:
+        sent_at = _EPOCH + timedelta(0, 0, 0, self.timestamp)  # a keyword is slower
+        try:
+            own = (
+                ("ce_specversion", _SPEC_VERSION.encode()),
+                ("ce_id", self.id.encode()),
+                ("ce_source", self.source.encode()),
+                ("ce_type", self.type.encode()),
+                ("ce_time", msgspec.json.encode(sent_at)[1:-1]),  # faster than `isoformat`
+                ("ce_dataversion", self.version.encode()),
+                (_CONTENT_TYPE, content_type.encode()),
+            )
+        except UnicodeEncodeError as error:
+            raise InvalidArgument(
+                f"the envelope's attribute {error.object!r} cannot be encoded as UTF-8",
+                hint="remove its lone surrogate characters",
+            ) from None
+        if not self.headers:
+            return own
+        headers: dict[str, str | bytes | None] = dict(own)
         for name, one in self.headers.items():
             headers[name] = str(one) if isinstance(one, int) else one
-        return {"value": value, "headers": to_headers(headers)}
+        return to_headers(headers)
 
     @classmethod
     def from_record(cls, record: Record, payload_type: object = Any) -> Self:

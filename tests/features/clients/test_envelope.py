@@ -132,6 +132,7 @@ def test_invalid_record_is_refused(record, cause):
         ({"timestamp": time.time_ns()}, InvalidArgument, "milliseconds"),
         ({"timestamp": float("nan")}, InvalidArgument, "milliseconds"),
         ({"headers": {"ce_id": "8"}}, InvalidArgument, "reserved"),
+        ({"source": "\ud800"}, InvalidArgument, "UTF-8"),
         ({"headers": {"tags": []}}, InvalidArgument, "tags"),
         ({"payload": object()}, SerializationFailed, "JSON"),
     ],
