@@ -200,3 +200,25 @@ def test_a_member_that_keeps_up_takes_a_lease_without_a_full_step(address, consu
         "LeaseAcquirer._on_response" in python and "GroupCore.step" not in python
         for python in costs
     )
+
+
+def test_a_stored_ack_runs_neither_the_fetcher_nor_the_group(address, monkeypatch):
+    for module in (member, group_driver):
+        monkeypatch.setattr(module, "TICK_MS", 300)  # so that the response comes before the tick
+    settings = {"bootstrap_servers": address, "group_id": "g", "auto_offset_reset": "earliest"}
+    costs = []
+    with (
+        BatchProducer(address) as producer,
+        Calls() as calls,
+        Consumer("t", **settings) as consumer,
+    ):
+        for count in range(1, RECORDS + 1):
+            producer.send(*RECORD).result()
+            (record,) = consumer.poll(WAIT_TIMEOUT_S)
+            consumer.ack(record)
+            until(lambda count=count: consumer.metrics().records_acked == count)
+            threading.Event().wait(0.02)
+            costs.append(calls.take()[0][::-1])
+        assert consumer.committed("t", 0) == RECORDS
+    after_response = [set(one[: one.index("AckSender._on_response")]) for one in costs]
+    assert any(not one & {"Fetcher.build_requests", "GroupCore.step"} for one in after_response)
