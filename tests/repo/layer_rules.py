@@ -87,7 +87,6 @@ LIBRARY_HOMES = {
     "webencodings": ("services/files/", "tools/cli/"),
     "crc32c": (
         "storage/",
-        "client/protocol/framing.py",
         "replication/messages.py",
         "archive/formats.py",
         "archive/packs.py",
