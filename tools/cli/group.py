@@ -3,7 +3,7 @@
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 
@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from ringlog.client import Admin
+from ringlog.client import Admin, NotAuthorized
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress, ResetPreview
@@ -193,10 +193,17 @@ def pause(group_id: str, reason: str, bootstrap_servers: str | None) -> None:
     """Stop all deliveries to GROUP_ID, and wait for its running calls.
 
     The members keep running, and the group can be reset without stopping them.
+    On an upgraded cluster, the first pause rules out a rollback to 0.12.0.
 
     Example: ringlog group pause billing --reason "wrong prices"
     """
     with open_admin(bootstrap_servers) as admin:
+        with suppress(NotAuthorized):  # a pause needs no right on the cluster
+            if admin.cluster_status().feature_level < 13:
+                say_paragraph(
+                    "a pause raises the feature level to 13, so the brokers can then no longer be "
+                    "rolled back to 0.12.0"
+                )
         found = admin.pause_group(group_id, reason=reason)
     say_verbatim(f"{group_id} is quiet, and {found}")
 

@@ -25,6 +25,7 @@ from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.consumer_group import GROUP, TOPIC, broker_with_topic, member, read
+from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 
 
@@ -110,6 +111,26 @@ def test_a_pause_outlasts_a_restart_and_holds_for_a_new_member(tmp_path, mode, c
             until(lambda: "paused" not in job.health().why)
             job.run(seen.append, until_end=True)
         assert [one.attempt for one in seen] == [1] * 5
+
+
+@pytest.mark.parametrize("level", [12, 13])
+def test_the_command_says_when_it_rules_out_a_rollback(tmp_path, level, capfd, monkeypatch):
+    with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
+        make_topic(broker.address, TOPIC)
+        admin.reset_group(GROUP, TOPIC, "earliest", create=True)
+        monkeypatch.setattr(broker.core._context.registry, "_feature_level", level)
+        assert main(["group", "pause", GROUP, "-b", broker.address]) == 0
+        assert ("no longer be rolled back" in capfd.readouterr().err) == (level == 12)
+        assert admin.cluster_status().feature_level == 13
+
+
+def test_the_command_needs_no_right_on_the_cluster(tmp_path):
+    with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
+        admin.create_topic(TOPIC)
+        admin.reset_group(GROUP, TOPIC, "earliest", create=True)
+        key = broker.add_user("ann", "alter", group=GROUP)
+        assert main(["group", "pause", GROUP, "-b", broker.address, "--credentials", str(key)]) == 0
+        assert admin.describe_group(GROUP).pause.user == "ann"
 
 
 def test_resume_lets_failing_records_use_their_attempts(tmp_path):
