@@ -7,6 +7,8 @@ that is too large for its index. No driver is imported.
 import enum
 from contextlib import suppress
 
+from ringlog.client.group.failures.responses import packages_of
+
 
 class Meaning(enum.Enum):
     """What the server has said."""
@@ -54,7 +56,7 @@ _TOO_MANY_PARAMETERS = ("the number of query arguments cannot", "number of param
 
 def meaning_of(error: BaseException) -> Meaning | None:
     """Return None if the error is not a driver's, or has no code, as after a failed connect."""
-    packages = {str(kind.__module__).partition(".")[0] for kind in type(error).__mro__}
+    packages = packages_of(type(error))
     if packages & {"django", "sqlalchemy"}:
         # They raise their own class from the driver's. SQLAlchemy wraps asyncpg's twice.
         original = getattr(error, "orig", None) or error.__cause__
@@ -79,7 +81,7 @@ def _has_too_many_parameters(error: BaseException) -> bool:
     return any(text in str(error) for text in _TOO_MANY_PARAMETERS)
 
 
-def _sqlstate(error: BaseException, packages: set[str]) -> str | None:
+def _sqlstate(error: BaseException, packages: frozenset[str]) -> str | None:
     if "pg8000" in packages:
         return str(error.args[0]["C"])
     if packages & _POSTGRES_DRIVERS:

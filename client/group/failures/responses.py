@@ -4,13 +4,16 @@ No library is imported. The attributes may be the application's own properties, 
 reading them means that there is no response.
 """
 
+import builtins
 import re
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any
 
 from ringlog.client.network.engine import wall_ms
 
 _STATUSES = range(100, 600)
+_BUILT_IN = frozenset(one for one in vars(builtins).values() if isinstance(one, type))
 _HAVE_CODES = {"google", "tornado"}
 """The packages whose integer `code` is a status. In other errors, it can be any number."""
 _GRPC_STATUSES = {
@@ -31,9 +34,22 @@ _RETRIES_USED = re.compile(r"too many (\d{3}) error responses")
 """urllib3's `Retry` keeps the last status only in this message."""
 
 
+@lru_cache(maxsize=256)
+def packages_of(cls: type) -> frozenset[str]:
+    """Return the top-level packages that define a class and its bases."""
+    return frozenset(str(kind.__module__).partition(".")[0] for kind in cls.__mro__)
+
+
+def is_bare(error: BaseException) -> bool:
+    """Return True for a built-in exception without added attributes, which can have no response."""
+    return type(error) in _BUILT_IN and not error.__dict__
+
+
 def status_of(error: BaseException) -> int:
     """Return the HTTP status behind an exception, or 0."""
-    packages = {str(kind.__module__).partition(".")[0] for kind in type(error).__mro__}
+    if is_bare(error):
+        return 0
+    packages = packages_of(type(error))
     with suppress(Exception):
         if "grpc" in packages:
             return _grpc_status(error)

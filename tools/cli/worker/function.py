@@ -51,10 +51,12 @@ class Function(NamedTuple):
         if self._takes_records:
             return call
 
-        def handle(record: Record) -> object:
+        def handle_value(record: Record) -> object:
             current_records.set(record)
-            if self.annotation is not Envelope:
-                return call(record.value)
+            return call(record.value)
+
+        def handle_envelope(record: Record) -> object:
+            current_records.set(record)
             try:
                 envelope = Envelope.from_record(record)
             except DeserializationFailed as error:
@@ -62,7 +64,7 @@ class Function(NamedTuple):
                 return None
             return call(envelope)
 
-        return handle
+        return handle_envelope if self.annotation is Envelope else handle_value
 
     def handle_batch(self, records: list[Record]) -> object:
         """Call the function as the handler of a consumer's `run_batches`."""

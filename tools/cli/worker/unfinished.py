@@ -60,7 +60,8 @@ class UnfinishedCalls:
                 return handler(given)
             finally:
                 self._running_threads.discard(thread)
-                self._note_end(call)
+                if self.on_duration is not None:  # this check costs less than the call
+                    self._note_end(call)
 
         return handle
 
