@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.tools.bench import plot
 from ringlog.tools.bench.comparison import Comparison
-from ringlog.tools.bench.jobs import handlers, idle_consumers, pools, waiting
+from ringlog.tools.bench.jobs import handlers, idle_consumers, pools, waiting, workers
 from ringlog.tools.bench.peers import brokers, entrant, records, steady
 from ringlog.tools.bench.scenarios import (
     consume,
@@ -75,6 +75,12 @@ def test_handlers_benchmark_has_every_way_of_processing(tmp_path):
     found = handlers.measure(tmp_path, records=500, logs=None, runs=1)
     names = [side.name for side in found["handlers"].sides]
     assert names == ["run", "run, 8 threads", "run_batches", "poll and ack"]
+
+
+def test_workers_benchmark_runs_every_function_to_the_end(tmp_path):
+    rows = workers.measure(tmp_path, records=10, runs=1).rows
+    assert list(rows) == list(workers.WORKERS)
+    assert all(row["start_ms"] > 0 for row in rows.values())
 
 
 def test_pools_benchmark_measures_both_pools_with_and_without_lz4(tmp_path, monkeypatch):

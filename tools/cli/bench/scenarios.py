@@ -20,6 +20,7 @@ from ringlog.tools.bench.jobs import (
     pools,
     tiering,
     waiting,
+    workers,
 )
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
@@ -250,6 +251,15 @@ def _kinds(data_dir: Path | None, **sizes: int) -> Outcome:
 def _handlers(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Compare run_batches and run with a loop of poll and ack."""
     return of_comparisons(handlers.measure(data_dir, logs=logs, **sizes))
+
+
+@scenario("workers", shared.records(200_000), shared.count("--runs", 3, "Runs of each worker."))
+def _workers(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure the CPU time of typed workers, stages and idempotent handlers.
+
+    Each runs as a whole `ringlog worker` process, and its least time counts.
+    """
+    return of_grids({"workers": workers.measure(data_dir, **sizes)})
 
 
 @scenario(
