@@ -8,7 +8,7 @@ nothing, so a caller that wraps the handler can do it first, inside its wrappers
 import enum
 import inspect
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing, closing, nullcontext
+from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
@@ -40,6 +40,9 @@ TRACE_HEADERS = frozenset({"traceparent", "tracestate", "baggage"})
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _RAW = (bytes, bytearray, memoryview, str)
+_ITERATORS = (GeneratorType, Iterator)
+"""The first spares a generator the slow check for an abstract class."""
+_UNRUN = (CoroutineType, AsyncGeneratorType)
 _to_json = value_function("json")
 _attributes_of = SHARED_WRITER.attributes_of
 
@@ -139,13 +142,18 @@ def serialized(result: object) -> Serialized:
     cls: type = type(result)
     if cls is dict or _is_value_class(cls):
         return _json_of(result)
+    if cls is Output or cls is _CheckedOutput:
+        return _item_of(result)
     _check_has_run(result)
-    if not isinstance(result, Iterator):
+    if not isinstance(result, _ITERATORS):
         return _item_of(result)
     yielded = Yielded()
-    with closing(result) if isinstance(result, GeneratorType) else nullcontext():
+    try:
         for item in result:
             yielded.add(item)
+    finally:
+        if isinstance(result, GeneratorType):
+            result.close()
     return yielded
 
 
@@ -157,6 +165,8 @@ def _is_value_class(cls: type) -> bool:
 
 
 def _item_of(result: object) -> _Item:
+    if type(result) is dict:
+        return _json_of(result)
     if result is None or isinstance(result, _CheckedOutput):
         return result
     if not isinstance(result, Output):
@@ -187,7 +197,7 @@ def _json_of(value: object) -> bytes | None:
 
 
 def _check_has_run(result: object) -> None:
-    if isinstance(result, CoroutineType | AsyncGeneratorType):
+    if isinstance(result, _UNRUN):
         if isinstance(result, CoroutineType):
             result.close()
         raise UnusableSetUp(
@@ -216,7 +226,7 @@ def rows_of(
         none_deletes: Whether None is sent as a tombstone.
     """
     timestamp = _timestamp_of(source)
-    trace = trace_of(source)
+    trace = trace_of(source) if source.headers else ()
     rows = []
     size_bytes = OVERHEAD_BYTES
     for item in result.items if isinstance(result, Yielded) else (result,):
@@ -226,7 +236,7 @@ def rows_of(
             value = item.value
             key = source.key if item.key is _Key.OF_INPUT else item.key
             to = item.topic or topic
-            headers = _with_trace(item.headers, trace)
+            headers = _with_trace(item.headers, trace) if item.headers else trace
             time = timestamp if item.timestamp_ms is None else item.timestamp_ms
         else:
             value = item
@@ -241,7 +251,8 @@ def rows_of(
             )
         rows.append((to, value, key, headers, None, time))
         size_bytes += len(value or b"") + len(key or b"")
-        size_bytes += sum(len(content or b"") for _, content in headers)
+        for _, content in headers:
+            size_bytes += len(content or b"")
     _check_size(size_bytes)
     return tuple(rows), size_bytes + OVERHEAD_BYTES * len(rows)
 
@@ -257,7 +268,8 @@ def _with_trace(headers: Headers, trace: Headers) -> Headers:
 
 
 def _timestamp_of(record: Record) -> int | datetime | None:
-    _, timestamp_ms = first_appearance(record)  # a redriven copy has the time of the redrive
+    # A redriven copy has the time of the redrive.
+    timestamp_ms = first_appearance(record)[1] if record.headers else record.timestamp
     if timestamp_ms in SECONDS:  # `send` would take the number for a mistake
         return _EPOCH + timedelta(milliseconds=timestamp_ms)
     return None if timestamp_ms < 0 else timestamp_ms

@@ -1,15 +1,14 @@
 """Lets a wrapper around a handler learn that the handler has nacked or rejected a message."""
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Literal
+from typing import Literal, Self
 
 Failure = Literal["nack", "reject"]
 
 
 class Watch:
-    """One running call of a handler."""
+    """Notes the failures of a call's messages during a `with` block."""
 
     def __init__(
         self, messages: Sequence[object], is_made_from: Callable[[object, object], bool]
@@ -19,26 +18,20 @@ class Watch:
         """Returns whether a message was made from a record, as an envelope is."""
         self.failures: dict[int, Failure] = {}
         """The first failure of each message that has one, by index."""
+        self._outer = _in_context.get()
+
+    def __enter__(self) -> Self:
+        _running.add(self)
+        _in_context.set((*self._outer, self))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _in_context.set(self._outer)
+        _running.discard(self)
 
 
 _running: set[Watch] = set()
 _in_context: ContextVar[tuple[Watch, ...]] = ContextVar("watches", default=())
-
-
-@contextmanager
-def watching(
-    messages: Sequence[object], is_made_from: Callable[[object, object], bool]
-) -> Iterator[Watch]:
-    """Note the failures of `messages` while the block runs."""
-    watch = Watch(messages, is_made_from)
-    outer = _in_context.get()
-    try:
-        _running.add(watch)
-        _in_context.set((*outer, watch))
-        yield watch
-    finally:
-        _in_context.set(outer)
-        _running.discard(watch)
 
 
 def leave_inherited_watches() -> None:

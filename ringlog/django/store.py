@@ -1,7 +1,6 @@
 """`DjangoStore`, which keeps the ids of `idempotent` in a Django database."""
 
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import ExitStack, closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
@@ -11,7 +10,7 @@ from django.db import Error, connections, transaction
 
 from ringlog._outbox.database import Result
 from ringlog._outbox.logs import log
-from ringlog._outbox.processed_ids import Claims, DatabaseStore, Execute, no_wait
+from ringlog._outbox.processed_ids import Claims, DatabaseStore, Execute
 from ringlog._outbox.sql import is_write
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.frameworks.django import _on_connect, commit_after_call
@@ -53,7 +52,7 @@ class DjangoStore(DatabaseStore):
             )
 
     @contextmanager
-    def turn(self, message_ids: Sequence[str]) -> Iterator[Future[None]]:
+    def turn(self, message_ids: Sequence[str]) -> Iterator[None]:
         """Run the call in a transaction."""
         connection = connections[self._using]
         claims = Claims()
@@ -67,7 +66,7 @@ class DjangoStore(DatabaseStore):
                 _wrapped(connection, partial(self._watch, claims)),
             ):
                 try:
-                    yield no_wait()
+                    yield  # the database's row locks do the queueing
                 except Error as error:
                     if connection.closed_in_transaction:
                         raise InvalidArgument(

@@ -1,7 +1,6 @@
 """The stores that keep the ids of `idempotent` in a SQLAlchemy database."""
 
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -17,7 +16,6 @@ from ringlog._outbox.processed_ids import (
     Claims,
     DatabaseStore,
     Execute,
-    no_wait,
     rolled_back_error,
 )
 from ringlog._outbox.sql import qualified
@@ -224,13 +222,13 @@ class SQLAlchemyStore(_SessionStore[Session]):
             raise InvalidArgument("the handler is async", hint="use AsyncSQLAlchemyStore")
 
     @contextmanager
-    def turn(self, message_ids: Sequence[str]) -> Iterator[Future[None]]:  # noqa: ARG002 `begin` locks them
+    def turn(self, message_ids: Sequence[str]) -> Iterator[None]:  # noqa: ARG002 `begin` locks them
         """Open a session. Closing it rolls back whatever is uncommitted."""
         session: object = self._new_session()
         if not isinstance(session, Session):
             raise _wrong_session(session, "a Session")
         with session, self._calling(session, session):
-            yield no_wait()
+            yield
 
 
 class AsyncSQLAlchemyStore(_SessionStore["AsyncSession"]):
