@@ -56,7 +56,7 @@ _TOO_MANY_PARAMETERS = ("the number of query arguments cannot", "number of param
 
 def meaning_of(error: BaseException) -> Meaning | None:
     """Return None if the error is not a driver's, or has no code, as after a failed connect."""
-    packages = packages_of(type(error))
+    packages = packages_of(error)
     if packages & {"django", "sqlalchemy"}:
         # They raise their own class from the driver's. SQLAlchemy wraps asyncpg's twice.
         original = getattr(error, "orig", None) or error.__cause__

@@ -34,9 +34,14 @@ _RETRIES_USED = re.compile(r"too many (\d{3}) error responses")
 """urllib3's `Retry` keeps the last status only in this message."""
 
 
+def packages_of(error: object) -> frozenset[str]:
+    """Return the top-level packages that define an exception's class and its bases."""
+    cls: type = type(error)
+    return _packages_of_class(cls)
+
+
 @lru_cache(maxsize=256)
-def packages_of(cls: type) -> frozenset[str]:
-    """Return the top-level packages that define a class and its bases."""
+def _packages_of_class(cls: type) -> frozenset[str]:
     return frozenset(str(kind.__module__).partition(".")[0] for kind in cls.__mro__)
 
 
@@ -49,7 +54,7 @@ def status_of(error: BaseException) -> int:
     """Return the HTTP status behind an exception, or 0."""
     if is_bare(error):
         return 0
-    packages = packages_of(type(error))
+    packages = packages_of(error)
     with suppress(Exception):
         if "grpc" in packages:
             return _grpc_status(error)
