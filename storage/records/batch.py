@@ -34,10 +34,10 @@ import struct
 from collections.abc import Iterator
 
 import msgspec
+from crc32c import crc32c
 
 from ringlog.storage.errors import BadTimestamp, CorruptBatch, TooLarge
 from ringlog.storage.records.compression import CODEC_NAMES, CODEC_NONE
-from ringlog.storage.records.crc import crc32c
 from ringlog.storage.types import (
     NO_PRODUCER_ID,
     NO_TIMESTAMP,

@@ -87,6 +87,7 @@ LIBRARY_HOMES = {
     "webencodings": ("services/files/", "tools/cli/"),
     "crc32c": (
         "storage/",
+        "client/protocol/framing.py",
         "replication/messages.py",
         "archive/formats.py",
         "archive/packs.py",

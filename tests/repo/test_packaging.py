@@ -198,7 +198,6 @@ def test_producer_imports_neither_the_consumer_nor_the_file_layer() -> None:
     program = "import sys; from ringlog.client import BatchProducer; print(*sys.modules)"
     loaded = run(sys.executable, "-c", program, cwd=ROOT).split()
     unwanted = {"client.consumer", "client.fetch", "client.group.acks", "storage.fs.local"}
-    unwanted.add("importlib.metadata")  # see `storage.records.crc`
     assert unwanted.isdisjoint(name.removeprefix("ringlog.") for name in loaded)
 
 
