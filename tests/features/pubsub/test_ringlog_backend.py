@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import sys
+import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -152,6 +153,16 @@ class TestRinglog(Conformance):
         assert receive(consumer).value() == Job(1)
         assert receive(letters).value() == Job(1)
         assert take(consumer, 2) == [2, 3]
+
+    def test_nacked_message_does_not_wait_for_the_prefetched_ones(self, pubsub, topic):
+        send(pubsub, topic, *range(200))
+        consumer = pubsub.create_consumer(topic, "w", Job, "earliest", "failover")
+        consumer.negative_acknowledge(receive(consumer))
+        while (message := receive(consumer)).attempt == 1:
+            assert message.value() != Job(199)
+            threading.Event().wait(0.05)  # the work
+            consumer.acknowledge(message)
+        assert message.value() == Job(0)
 
     def test_subscription_type_changes_only_while_it_has_no_consumer(self, pubsub, topic):
         with pubsub.create_consumer(topic, "billing", Job), pytest.raises(SubscriptionBusy):
