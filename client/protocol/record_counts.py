@@ -38,11 +38,13 @@ class RecordCount(Message, gc=False):
     """The number of records in a range of one partition."""
 
     records: Int64
+    """Their number, without markers, aborted records and gaps."""
     is_exact: bool
     """False if `records` is only an upper bound."""
     waited_ms: Int64
     """The time since the first of the records arrived in the cluster. 0 if there is none."""
     error: ErrorInfo | None = None
+    """Why the partition could not be counted, or None."""
 
     @classmethod
     def failed(cls, error: ErrorInfo) -> "RecordCount":
