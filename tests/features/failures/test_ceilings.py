@@ -108,7 +108,7 @@ def test_a_poll_loop_stops_dead_lettering_invalid_values(broker):
     make_topic(broker.address, TOPIC, 100)
     settings = {"value_deserializer": lambda _: 1 / 0, "deserialization_errors": "dead-letter"}
     with member(broker.address, **settings) as consumer:
-        until(lambda: not consumer.poll(50) and "paused" in consumer.health().why)
+        until(lambda: not consumer.poll(0.05) and "paused" in consumer.health().why)
         until(lambda: consumer.metrics().records_rejected == CEILING)
 
 
@@ -152,7 +152,7 @@ def test_ten_dead_letters_in_a_row_show_until_a_call_succeeds(broker):
     with member(broker.address, max_attempts=1) as consumer, Admin(broker.address) as admin:
         records = []
         while len(records) < 11:
-            records += consumer.poll(100)
+            records += consumer.poll(0.1)
         for record in records[:10]:
             assert consumer.health().state == "ok"
             consumer.nack(record, reason=KeyError("price"))
