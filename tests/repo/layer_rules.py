@@ -286,6 +286,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/group/acks/held_acks.py": ("threading", "workers and producers' threads share it"),
     "client/outputs/writer.py": ("threading", "commits on its own thread"),
     "client/runtime/handler_sends.py": ("asyncio threading", "a call waits for its deliveries"),
+    "client/runtime/handler_threads.py": ("threading", "notes who starts each thread"),
     "client/runtime/stray_sends.py": ("threading", "no thread may wait for its own event loop"),
     "client/network/parent_reports.py": ("*", "a random secret names the report's file"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),

@@ -7,7 +7,7 @@ from ringlog.client.decisions import RejectRecord, decision_in
 from ringlog.client.group.acks.held_acks import MAX_HELD, Acknowledger
 from ringlog.client.network.operations import StateCondition
 from ringlog.client.record import Record
-from ringlog.client.runtime import handler_sends, stray_sends
+from ringlog.client.runtime import handler_sends, handler_threads, stray_sends
 from ringlog.client.runtime.handler_sends import Sent
 
 
@@ -25,6 +25,7 @@ class CallEnds:
         self._held = turn.core.held_acks
         self._holds_none = turn.core.has_batch_handler or turn.core.outputs is not None
         """Whether each call waits for its sends, so that its worker can answer it."""
+        handler_threads.watch()
         handler_sends.add_worker(self)
         self._call = handler_sends.begin_call()
         self.strays_before = [self._call.strays_before]

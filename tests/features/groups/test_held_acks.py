@@ -1,6 +1,7 @@
 """`run` acks a record only when its call has finished, and what the call has sent is stored."""
 
 import asyncio
+import queue
 import random
 import signal
 import threading
@@ -374,6 +375,69 @@ def test_a_callback_in_a_pool_releases_no_ack(broker, admin, producer, kind):
     with kind(2) as pool, Consumer("in", **settings_of(broker)) as consumer:
         consumer.run(lambda record: list(pool.map(send, [record])), until_end=True)
     assert_outcome(broker, admin)
+
+
+def in_new_thread(function, *args):
+    thread = threading.Thread(target=function, args=args)
+    thread.start()
+    thread.join()
+
+
+@pytest.mark.parametrize("form", ["direct", "nested", "from a pool", "asyncio"])
+def test_a_callback_in_a_thread_of_the_handler_releases_no_ack(broker, admin, producer, form):
+    def send(record):
+        producer.send("out", output_of(record)).add_done_callback(lambda one: one.exception())
+
+    def forward(record):
+        if form == "nested":
+            in_new_thread(in_new_thread, send, record)
+        elif form == "from a pool":
+            pool.apply(in_new_thread, (send, record))
+        else:
+            in_new_thread(send, record)
+
+    async def main():
+        async def call(record):
+            forward(record)
+
+        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
+            await consumer.run(call, until_end=True)
+
+    with ThreadPool(1) as pool:
+        if form == "asyncio":
+            asyncio.run(main())
+        else:
+            with Consumer("in", **settings_of(broker)) as consumer:
+                consumer.run(forward, until_end=True)
+    assert_outcome(broker, admin)
+
+
+def test_a_server_with_a_thread_for_each_request_fails_no_call(broker, admin, producer):
+    errors, attempts, requests = [], [], queue.SimpleQueue()
+
+    def respond():
+        delivery = producer.send("out", TOO_LARGE)
+        delivery.add_done_callback(lambda one: errors.append(one.exception()))
+
+    def serve():
+        while requests.get():
+            in_new_thread(respond)
+
+    def handle(record):
+        attempts.append(record.attempt)
+        requests.put(True)
+        until(lambda: len(errors) == len(attempts))
+
+    server = threading.Thread(target=serve)
+    server.start()
+    try:
+        with Consumer("in", **settings_of(broker)) as consumer:
+            consumer.run(handle, until_end=True)
+    finally:
+        requests.put(False)
+        server.join()
+    assert all(errors)
+    assert attempts == [1] * 20
 
 
 def test_without_dead_letters_a_refused_send_drops_no_record(broker, admin):
