@@ -1,5 +1,6 @@
 """An operator pauses a group, sees what a reset would do, resets it and resumes it."""
 
+import asyncio
 import contextlib
 import json
 import threading
@@ -11,6 +12,7 @@ import pytest
 
 from ringlog.client import (
     Admin,
+    AsyncConsumer,
     Consumer,
     EndNotReached,
     GroupNotEmpty,
@@ -85,6 +87,32 @@ def test_a_pause_waits_for_the_running_call_and_allows_an_exact_reset(tmp_path, 
     assert Counter(seen) == Counter((value, 1) for value in [*range(100), *again])
     assert "group billing is paused since" in caplog.text
     assert "group billing has been resumed" in caplog.text
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_members_of_a_paused_group_report_its_lag(tmp_path, mode):
+    async def lag_of_new_member():
+        settings = {"bootstrap_servers": address, "group_id": GROUP, "group_mode": mode}
+        async with AsyncConsumer([TOPIC, "unread"], **settings) as late:
+            return await late.lag()
+
+    with (
+        broker_with_topic(tmp_path, partitions=2, records=10) as address,
+        Admin(address) as admin,
+        member(address, group_mode=mode) as consumer,
+    ):
+        make_topic(address, "unread", 3, 1)
+        for record in read(consumer, lambda found: len(found) == 10):
+            if record.offset == 0:
+                consumer.ack(record)
+            else:
+                consumer.nack(record, delay_ms=60_000)
+        admin.pause_group(GROUP)
+        lag = {(TOPIC, 0): 4, (TOPIC, 1): 4}
+        assert consumer.lag() == lag
+        assert asyncio.run(lag_of_new_member()) == lag | {("unread", 0): 3}
+        admin.resume_group(GROUP)
+        until(lambda: consumer.lag() == lag and consumer.assignment)
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
