@@ -7,14 +7,15 @@ It keeps its state outside the coroutine, so a cancelled `anext` loses nothing (
 
 import asyncio
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import repeat, starmap
+from types import CodeType
 from typing import TYPE_CHECKING
 
 from ringlog.client.aio.iterators import GeneratorMethods
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 from ringlog.client.consumer.group_operations import Group
-from ringlog.client.consumer.iterations import Iteration
+from ringlog.client.consumer.iterations import Iteration, is_raising
 from ringlog.client.consumer.time_slices import time_slice
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
@@ -29,8 +30,9 @@ _TaskLoop = Iteration[asyncio.Task[object]]
 class RecordIterator(GeneratorMethods[Record]):
     """Yields a consumer's records until it is closed."""
 
-    def __init__(self, consumer: "AsyncConsumer") -> None:
+    def __init__(self, consumer: "AsyncConsumer", loop_code: CodeType | None) -> None:
         self._consumer = consumer
+        self._loop_code = loop_code
         self._group = consumer._group
         self._ready: Iterator[Record] = iter(())
         """The records that can be delivered without waiting or yielding to the event loop."""
@@ -38,6 +40,10 @@ class RecordIterator(GeneratorMethods[Record]):
         self._acks_after = False
         self._is_over = False
         self._next_yield_s = clock_s() + YIELD_INTERVAL_S
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing() and self._group and self._loop and is_raising(self._loop_code):
+            self._group.unprocessed.failed.append(self._loop)
 
     async def __anext__(self) -> Record:
         consumer = self._consumer
@@ -60,6 +66,8 @@ class RecordIterator(GeneratorMethods[Record]):
         consumer, group = self._consumer, self._group
         if group is not None and self._loop is None:
             self._begin(group)
+        if self._loop is not None:
+            self._loop.last_record = None  # an exception from the wait is not its failure
         forks.notice()
         if clock_s() >= self._next_yield_s:
             self._next_yield_s = await consumer._client.yield_to_loop()

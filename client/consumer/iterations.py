@@ -1,17 +1,30 @@
-"""Detect abandoned `for` loops over a consumer that has `ack_policy="after"`.
+"""Detect abandoned `for` loops over a consumer, and those that an exception has ended.
 
-A thread or task has one loop at a time. The loop counts as abandoned when its thread or task starts
-another loop or ends. The iterator itself cannot be relied on: it sees `break` and an exception
-alike, and only when it is garbage-collected. Guarded by the consumer's lock.
+A thread or task has one loop at a time. With `ack_policy="after"`, the loop counts as abandoned
+when its thread or task starts another loop or ends. Guarded by the consumer's lock.
+
+A loop drops its iterator when it is left, but Python does not tell the iterator why. The loop's
+frame does: it is at an instruction that discards the iterator, or at the one that has raised.
+An iterator that outlives its loop, as in a variable, learns nothing.
 """
 
+import opcode
+import sys
 import weakref
 from collections.abc import Callable
+from types import CodeType, FrameType
 from typing import Generic, TypeVar
 
 from ringlog.client.record import Record
 
 LOOP_EXITED = "the loop exited without acknowledging this record"
+
+_LOOP_STARTS = ("FOR_ITER", "GET_AITER")
+_CLEAN_EXITS = (
+    *("POP_TOP", "POP_ITER", "FOR_ITER", "END_ASYNC_FOR"),  # `break`, `return` or the loop's end
+    *("STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF", "DELETE_FAST", "DELETE_NAME"),
+    *("YIELD_VALUE", "RESUME"),  # the loop is in a generator, which is being closed
+)
 
 Runner = TypeVar("Runner")
 
@@ -26,10 +39,28 @@ class Iteration(Generic[Runner]):
         self.last_record: Record | None = None
         """The last record that the loop yielded."""
 
-    def is_abandoned_for(self, new: "Iteration[Runner]") -> bool:
-        """Return True if this loop's thread or task has ended or has started the loop `new`."""
+    def is_abandoned_for(self, caller: object) -> bool:
+        """Return True if this loop's thread or task has ended, or is `caller` and reads on."""
         runner = self.runner()
-        return runner is None or runner is new.runner() or not self._is_alive(runner)
+        return runner is None or runner is caller or not self._is_alive(runner)
+
+
+def code_of_loop() -> CodeType | None:
+    """Return the code that has called the caller, if it is starting a `for` loop."""
+    frame = sys._getframe(1).f_back  # noqa: SLF001 documented
+    return frame.f_code if frame and _instruction_of(frame) in _LOOP_STARTS else None
+
+
+def is_raising(loop_code: CodeType | None) -> bool:
+    """Return True if an exception in `loop_code` is dropping the caller, which is its iterator."""
+    frame = sys._getframe(1).f_back  # noqa: SLF001 documented
+    if frame is None or frame.f_code is not loop_code:
+        return False
+    return not _instruction_of(frame).startswith(_CLEAN_EXITS)
+
+
+def _instruction_of(frame: FrameType) -> str:
+    return opcode.opname[frame.f_code.co_code[frame.f_lasti]]
 
 
 def has_ended(runner: object) -> bool:
@@ -39,6 +70,6 @@ def has_ended(runner: object) -> bool:
 
 def replace_abandoned(loops: list[Iteration[Runner]], new: Iteration[Runner]) -> list[Record]:
     """Replace the abandoned `loops` with `new`, and return the records at which they stopped."""
-    left = [one for one in loops if one.is_abandoned_for(new)]
+    left = [one for one in loops if one.is_abandoned_for(new.runner())]
     loops[:] = [*(one for one in loops if one not in left), new]
     return [one.last_record for one in left if one.last_record is not None]

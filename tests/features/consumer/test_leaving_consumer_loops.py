@@ -7,11 +7,12 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import AsyncConsumer, InvalidArgument, Record
+from ringlog.client import Admin, AsyncConsumer, InvalidArgument, Record
 from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
@@ -21,6 +22,7 @@ from tests.fixtures.consumer_group import (
     read,
     wait_for_group,
 )
+from tests.fixtures.waiting import until
 
 IN_ORDER = [(0, 1), (1, 2), (2, 1), (3, 1)]
 
@@ -258,3 +260,105 @@ def test_commit_ignores_an_exception_raised_before_the_member_was_created(tmp_pa
                 consumer.poll(TIMEOUT_S)
                 consumer.commit()
                 assert consumer.committed(TOPIC, 0) == 1
+
+
+@pytest.mark.parametrize("policy", ["manual", "commit", "after"])
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_commit_after_a_swallowed_exception_spares_the_failed_record(
+    tmp_path: Path, policy: str, *, is_wrapped: bool
+) -> None:
+    with (
+        broker_with_topic(tmp_path, records=4) as address,
+        member(address, ack_policy=policy, retry_order="block") as consumer,
+    ):
+        with contextlib.suppress(LookupError):
+            for record in islice(consumer, 4) if is_wrapped else consumer:
+                if record.offset == 1:
+                    raise LookupError
+        assert consumer.commit() == [(TOPIC, 0)]
+        assert consumer.committed(TOPIC, 0) == 1
+        assert [record.offset for record in islice(consumer, 3)] == [1, 2, 3]
+        assert consumer.commit() == []
+        assert consumer.committed(TOPIC, 0) == 4
+
+
+def test_commit_acks_the_last_record_of_a_loop_that_did_not_fail(tmp_path: Path) -> None:
+    def with_break() -> None:
+        for _ in consumer:
+            break
+
+    def with_return() -> Record | None:
+        for record in consumer:
+            return record
+        return None
+
+    def with_variable() -> None:
+        records = iter(consumer)
+        for _ in records:
+            break
+        records = iter(())
+
+    def passing_on() -> Iterable[Record]:
+        with contextlib.nullcontext():
+            for record in consumer:  # noqa: UP028 the loop is under test
+                yield record
+
+    forms = [
+        with_break,
+        with_return,
+        with_variable,
+        lambda: next(iter(consumer)),
+        lambda: next(iter(passing_on())),
+        lambda: next(record for record in consumer),
+        lambda: list(islice(consumer, 1)),
+        lambda: [record.offset for record in islice(consumer, 1)],
+        lambda: [pair[0] for pair in zip(range(1), consumer, strict=False)],
+    ]
+    with broker_with_topic(tmp_path, records=len(forms)) as address, member(address) as consumer:
+        for count, form in enumerate(forms, 1):
+            form()
+            assert (consumer.commit(), consumer.committed(TOPIC, 0)) == ([], count)
+
+
+def test_a_record_that_ends_every_loop_becomes_a_dead_letter(tmp_path: Path) -> None:
+    done: list[int] = []
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, max_attempts=2, retry_order="block") as consumer,
+    ):
+        while 2 not in done:
+            with contextlib.suppress(LookupError):
+                for record in consumer:
+                    if record.offset == 1:
+                        raise LookupError
+                    done.append(record.offset)
+                    break
+            consumer.commit()
+        with Admin(address) as admin:
+            until(lambda: [one.offset for one in admin.list_dead_letters(TOPIC, GROUP)] == [1])
+    assert done == [0, 2]
+
+
+@pytest.mark.parametrize(
+    ("ending", "committed"), [("raise", 1), ("slow", 1), ("break", 2), ("idle", 2)]
+)
+def test_commit_after_a_loop_in_asyncio(tmp_path: Path, ending: str, committed: int) -> None:
+    async def work(address: str) -> int | None:
+        async with AsyncConsumer(TOPIC, bootstrap_servers=address, group_id=GROUP) as consumer:
+            with contextlib.suppress(LookupError, TimeoutError):
+                async with asyncio.timeout(None) as timeout:
+                    async for record in consumer:
+                        if record.offset == 0:
+                            continue
+                        if ending == "raise":
+                            raise LookupError
+                        if ending == "break":
+                            break
+                        timeout.reschedule(asyncio.get_running_loop().time() + 0.05)
+                        if ending == "slow":
+                            await asyncio.Event().wait()
+            await consumer.commit()
+            return await consumer.committed(TOPIC, 0)
+
+    with broker_with_topic(tmp_path, records=2) as address:
+        assert asyncio.run(work(address)) == committed
