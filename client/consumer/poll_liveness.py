@@ -8,6 +8,8 @@
 
 - With `ack_policy="commit"`, the time is `max_processing_ms`. It also applies to a live thread that
   holds unacknowledged records, except in `run`, whose handlers have limits of their own.
+- An `AsyncConsumer` watches its last polling task in the same way. Programs often poll in a
+  short-lived task, so the time is at least `max_processing_ms`, and the check is never disabled.
 - A record is charged an attempt only if it would have timed out anyway. If several records are
   unacknowledged, the coordinator finds the cause by poison-record isolation.
 - The next poll rejoins the group.
@@ -18,13 +20,14 @@
 The module also decides whether a consumer is closing because the application failed.
 """
 
+import contextlib
 import logging
 import threading
 import types
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from ringlog.client.consumer.iterations import LOOP_EXITED
+from ringlog.client.consumer.iterations import LOOP_EXITED, has_ended
 from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
@@ -39,9 +42,10 @@ from ringlog.client.record import Record
 log = logging.getLogger("ringlog.client")
 
 _HINT = (
-    "find out why the thread ended; the next poll() rejoins, and a `with` block closes the "
-    "consumer promptly"
+    "find out why the thread or task ended; the next poll() rejoins, and a `with` block closes "
+    "the consumer promptly"
 )
+_TASK_ENDED = "the task that polled last has ended, and no other task has taken over"
 _TOO_SLOW = "records are waiting for commit(), and nothing was polled for {} ms (max_processing_ms)"
 _TOO_SLOW_HINT = "poll fewer records or raise max_processing_ms; the next poll() rejoins"
 
@@ -65,6 +69,9 @@ class PollLiveness:
         self._last: weakref.ref[threading.Thread] | None = None
         """The last thread to poll. The reference is weak because it may hold the consumer."""
         self._name = ""
+        self.current_task: Callable[[], object] = lambda: None
+        """Returns the calling task. An `AsyncConsumer` sets it."""
+        self._last_task: weakref.ref[object] | None = None
         self._last_poll_ms = 0
         """The time at which the last poll returned."""
         self._uses_short_lived_threads = False
@@ -78,7 +85,8 @@ class PollLiveness:
     def __enter__(self) -> None:
         thread = threading.current_thread()
         self._polling.append(thread)
-        if self._was_busy or (not self.is_last(thread) and self._has_ended):
+        has_left = self._was_busy or self._core.member.is_abandoned
+        if has_left or (not self.is_last(thread) and self._has_ended):
             with self._agent.changed:
                 self._take_over()
 
@@ -95,6 +103,9 @@ class PollLiveness:
             monotonic_ms(),
         )
         self._polling.remove(thread)
+        with contextlib.suppress(RuntimeError):  # the event loop is gone
+            if (task := self.current_task()) is not None:
+                self._last_task = weakref.ref(task)
 
     def is_last(self, thread: threading.Thread) -> bool:
         """Return True if `thread` was the last to poll."""
@@ -184,14 +195,17 @@ class PollLiveness:
         """Leave the group if polling has stopped. Return the time of the next check, or None."""
         core, in_flight = self._core, self._core.in_flight
         why = None if self._uses_short_lived_threads else self.end_reason
+        time_ms = core.ack_timeout_ms
+        if why is None and self._last_task is not None and has_ended(self._last_task()):
+            why, time_ms = _TASK_ENDED, max(time_ms, core.max_processing_ms)
         if why is None and not in_flight.timeouts.waits_for_commit:
             return None
         with self._agent.changed:
             if self._polling or core.member.is_gone:
                 return None
-            if why is None and (in_flight.current is not self._current or core.backlog.handlers):
+            has_moved = in_flight.current is not self._current or core.backlog.handlers
+            if has_moved and why in {None, _TASK_ENDED}:
                 self._current, self._last_poll_ms = in_flight.current, now_ms
-            time_ms = core.ack_timeout_ms
             until_ms = max(self._last_poll_ms, in_flight.timeouts.last_ack_ms) + time_ms
             if now_ms >= until_ms:
                 until_ms = latest_deadline_ms(in_flight.partitions.values(), time_ms)

@@ -1,5 +1,6 @@
 """The effect on a group of members that join, leave, expire or crash."""
 
+import asyncio
 import gc
 import re
 import threading
@@ -8,7 +9,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from ringlog.client import Admin, Consumer, TopicPartition
+from ringlog.client import Admin, AsyncConsumer, Consumer, TopicPartition
 from ringlog.client.errors import FencedMember, UnknownMember
 from tests.fixtures.clients import Clients, consumer_of, fill, make_topic, read
 from tests.fixtures.cutting_proxy import CuttingProxy
@@ -138,6 +139,31 @@ def test_member_whose_polling_thread_died_does_not_block_the_group(address: str)
         other.close()
         assert [record.value for record in read(left_alone, 1)] == [b"0"], "it is back"
     left_alone.close()
+
+
+def test_member_whose_polling_task_ended_does_not_block_the_group(address: str) -> None:
+    topic = make_topic(address, "ended-task", records=3)
+    settings = {"group_id": topic, "ack_timeout_ms": 500, "max_processing_ms": 1_000}
+
+    async def take_one(consumer: AsyncConsumer) -> bytes:
+        record = await anext(aiter(consumer))
+        consumer.ack(record)
+        return record.value
+
+    def take_over() -> list[tuple[bytes, int]]:
+        with consumer_of(address, topic, **settings) as other:
+            return read_and_ack(other, 2)
+
+    async def main() -> None:
+        async with AsyncConsumer(topic, bootstrap_servers=address, **settings) as left_alone:
+            assert await asyncio.create_task(take_one(left_alone)) == b"0"
+            assert await asyncio.to_thread(take_over) == [(b"1", 1), (b"2", 1)]
+            assert "task that polled last has ended" in left_alone.health().why
+            await asyncio.to_thread(fill, address, topic, 1)
+            assert await left_alone.lag() == {(topic, 0): 1}
+            assert await asyncio.wait_for(take_one(left_alone), 30) == b"0", "it is back"
+
+    asyncio.run(main())
 
 
 def drop_and_collect(references: list[Consumer], warned: pytest.WarningsRecorder) -> None:
