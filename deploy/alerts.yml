@@ -196,6 +196,23 @@ groups:
           description: >-
             Run: ringlog group describe -- '{{ reReplaceAll "'" "'\\''" $labels.group }}'
 
+      # RinglogGroupLagging cannot fire without the age of the lag. A leader may not tell its end
+      # offset, or may not count the records. The age may also be one of the omitted series.
+      - alert: RinglogGroupLagUnknown
+        expr: >
+          max by (job, group, topic) (
+            ringlog_group_unknown_partitions > 0
+            or (
+              ringlog_group_lag_records > 0 unless ringlog_group_lag_seconds
+              unless on (job, instance) ringlog_group_series_omitted > 0
+            )
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "It is unknown how far group {{ $labels.group }} is behind in {{ $labels.topic }}"
+          description: "A partition's leader does not respond to the group's coordinator. Run: ringlog cluster status"
+
       - alert: RinglogTransactionUnfinished
         expr: max by (job) (ringlog_transaction_age_seconds) > 120
         for: 1m

@@ -256,6 +256,22 @@ def test_only_a_long_pause_raises_an_alert(programs, tmp_path):
     evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
 
 
+def test_a_lag_that_stays_unknown_raises_an_alert(programs, tmp_path):
+    series = {
+        'ringlog_group_unknown_partitions{instance="a", group="no-end"}': "1+0x10",
+        'ringlog_group_unknown_partitions{instance="a", group="election"}': "0+0x8 1+0x1",
+        'ringlog_group_lag_records{instance="a", group="no-age"}': "7+0x10",
+        'ringlog_group_unknown_partitions{instance="a", group="known"}': "0+0x10",
+        'ringlog_group_lag_records{instance="a", group="known"}': "7+0x10",
+        'ringlog_group_lag_seconds{instance="a", group="known"}': "0+0x10",
+        'ringlog_group_series_omitted{instance="a"}': "0+0x10",
+        'ringlog_group_lag_records{instance="b", group="omitted"}': "7+0x10",
+        'ringlog_group_series_omitted{instance="b"}': "1+0x10",
+    }
+    expected = firing_by("group", "10m", '{group="no-end"}', '{group="no-age"}')
+    evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
+
+
 def test_a_backup_that_does_not_expire_raises_an_alert(programs, tmp_path):
     series = {
         'ringlog_backup_expiry_suspended{job="copied", instance="controller"}': "1+0x20",
