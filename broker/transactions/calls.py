@@ -85,12 +85,6 @@ class Calls:
             self._finish(pending, None, error)
         return pending
 
-    def on_worker(self, job: Callable[[], None]) -> Pending[None]:
-        """Run a job that may block."""
-        pending: Pending[None] = self._begin()
-        self._context.runtime.run(job, partial(self._finish, pending))
-        return pending
-
     def to_coordinator(
         self, request: JoinTransactionRequest | CheckTransactionRequest
     ) -> Pending[TransactionStatus]:

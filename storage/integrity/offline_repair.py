@@ -97,7 +97,6 @@ class RepairPlan(msgspec.Struct, frozen=True):
     """The changes that a repair would make. Creating a plan changes nothing."""
 
     path: str
-    findings: tuple[Finding, ...]
     refusal: str
     """The reason why the partition cannot be repaired, or "" if it can."""
     end: Position
@@ -215,9 +214,7 @@ def plan_repair(
 def refuse(report: PartitionReport, reason: str) -> RepairPlan:
     """Return a plan that changes nothing and gives `reason` as its refusal."""
     nothing = Offset(0)
-    return RepairPlan(
-        report.path, tuple(report.findings), reason, report.end, nothing, nothing, (), None, None
-    )
+    return RepairPlan(report.path, reason, report.end, nothing, nothing, (), None, None)
 
 
 def _load_control(
@@ -253,7 +250,6 @@ def _plan_gaps(
     rewritten = {rewrite.base for rewrite in rewrites}
     return RepairPlan(
         report.path,
-        tuple(report.findings),
         "",
         mark.position,
         end,
@@ -291,7 +287,6 @@ def _plan_cut(directory: Directory, report: PartitionReport, damage: list[Findin
     raft_state_is_lost = any(finding.path == RAFT_STATE_NAME for finding in damage)
     return RepairPlan(
         report.path,
-        tuple(report.findings),
         "",
         end,
         max(offset, start.log_start),

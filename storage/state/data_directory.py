@@ -65,20 +65,13 @@ class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
 class DataDirectory:
     """An open data directory, locked by this process until `close`."""
 
-    __slots__ = ("_lock", "created", "directory", "identity")
+    __slots__ = ("_lock", "directory", "identity")
 
     def __init__(
-        self,
-        directory: Directory,
-        identity: DirectoryIdentity,
-        lock: DirectoryLock,
-        *,
-        created: bool,
+        self, directory: Directory, identity: DirectoryIdentity, lock: DirectoryLock
     ) -> None:
         self.directory = directory
         self.identity = identity
-        self.created = created
-        """True if the directory was absent or empty and has just been given its identity."""
         self._lock = lock
 
     def join_cluster(self, cluster_id: str, broker_id: BrokerId) -> None:
@@ -152,7 +145,7 @@ def open_data_directory(
     except BaseException:
         lock.release()
         raise
-    return DataDirectory(directory, identity, lock, created=found is None)
+    return DataDirectory(directory, identity, lock)
 
 
 def peek_identity(directory: Directory) -> DirectoryIdentity | None:

@@ -10,7 +10,7 @@
 
 import json
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -52,8 +52,8 @@ class CheckResult(msgspec.Struct):
     examples: list[str] = []
 
 
-def check_file(path: Path, on_line: Callable[[int], object] = lambda _: None) -> CheckResult:
-    """Check a history file. `on_line` is called with the size in bytes of each line read.
+def check_file(path: Path) -> CheckResult:
+    """Check a history file.
 
     Raises:
         InvalidArgument: The file is not a history, has an unsupported version, or has an invalid
@@ -63,10 +63,8 @@ def check_file(path: Path, on_line: Callable[[int], object] = lambda _: None) ->
     checker = _FileChecker()
     with path.open("rb") as lines:
         header = next(lines, b"")
-        on_line(len(header))
         checker.begin(_header(path, header))
         for number, line in enumerate(lines, start=2):
-            on_line(len(line))
             if not line.endswith(b"\n"):
                 break  # incomplete last line of a killed run
             try:

@@ -52,7 +52,6 @@ def put(directory: Directory, name: str, data: bytes) -> None:
 
 def test_absent_directory_is_created_and_can_be_reopened(absent: Directory) -> None:
     first = open_data_directory(absent, cluster_id=None, broker_id=ONE, rng=random.Random(1))
-    assert first.created
     assert first.identity.broker_id == 1
     assert uuid.UUID(first.identity.directory_id).version == 4
     assert uuid.UUID(first.identity.cluster_id).version == 4
@@ -63,7 +62,6 @@ def test_absent_directory_is_created_and_can_be_reopened(absent: Directory) -> N
         again = open_data_directory(
             absent, cluster_id=cluster_id, broker_id=ONE, rng=random.Random(2)
         )
-        assert not again.created
         assert again.identity == first.identity
         again.close()
 
@@ -86,7 +84,7 @@ def test_empty_mount_point_is_accepted(absent: Directory) -> None:
     absent.make_directory("lost+found")
     put(absent, "broker.json.tmp", b"a start cut short")
     opened = open_data_directory(absent, cluster_id=None, broker_id=ONE, rng=random.Random(1))
-    assert opened.created
+    assert opened.identity.broker_id == 1
 
 
 def test_directory_with_unrelated_files_is_not_modified(absent: Directory) -> None:
@@ -147,7 +145,6 @@ def test_damaged_identity_copy_is_repaired(absent: Directory) -> None:
     file.pwrite([b"X"], 20)
     file.close()
     again = open_data_directory(absent, cluster_id="c", broker_id=ONE, rng=random.Random(1))
-    assert not again.created
     loaded = load_state(absent, "broker.json", DirectoryIdentity, format=IDENTITY_FORMAT)
     assert not loaded.damaged_copy
     assert loaded.value == again.identity
@@ -272,7 +269,6 @@ def contents(directory: Directory) -> dict[str, bytes] | None:
 
 def test_new_cluster_directory_remembers_its_cluster(absent: Directory) -> None:
     first = clustered(absent)
-    assert first.created
     assert (first.identity.cluster_id, first.identity.broker_id) == ("c", 1)
     assert first.identity.registry is ZOOKEEPER
     first.close()

@@ -1,6 +1,5 @@
 """Tests of checking a history file: counts, anomalies and invalid input."""
 
-import json
 from pathlib import Path
 
 import pytest
@@ -134,11 +133,3 @@ def test_invalid_history_is_rejected_with_its_line_number(
     with pytest.raises(InvalidArgument, match="ringlog soak") as refused:
         check_file(tmp_path / "h")
     assert why in str(refused.value)
-
-
-def test_progress_callback_receives_the_size_of_every_line(tmp_path: Path) -> None:
-    path = history(tmp_path / "h", *ROUND)
-    sizes: list[int] = []
-    check_file(path, sizes.append)
-    assert sum(sizes) == path.stat().st_size
-    assert json.loads(path.read_bytes().splitlines()[0])["topic"] == "t"

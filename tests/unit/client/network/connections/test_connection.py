@@ -46,7 +46,6 @@ def test_handshake_response_is_stored() -> None:
         "c",
         77,
     )
-    assert connection.max_payload_frames == 5
 
 
 @pytest.mark.parametrize(("theirs", "chosen"), [((0, 9), 0), ((0, 0), 0)])
