@@ -1,17 +1,12 @@
 """The record type that consumers return."""
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    # The default makes a bare `Record` or `Consumer` a complete annotation.
-    V_co = typing_extensions.TypeVar("V_co", covariant=True, default=Any)
-else:
-    V_co = TypeVar("V_co", covariant=True)
+# The default makes a bare `Record` or `Consumer` a complete annotation.
+V_co = TypeVar("V_co", covariant=True, default=Any)
 
 ORIGIN_HEADER = "ringlog.redrive.origin"
 """`TOPIC:PARTITION:TIMESTAMP:` of a redriven copy, then `OFFSET:TIMESTAMP` of its original."""

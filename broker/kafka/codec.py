@@ -11,7 +11,6 @@ import functools
 import itertools
 import operator
 import struct
-import types
 import typing
 from collections.abc import Callable
 from typing import Annotated, Any, NamedTuple, TypeVar
@@ -111,7 +110,7 @@ def fields_of(kind: type[Row], version: int) -> list[Field]:
             base, *marks = typing.get_args(hint)
             ranges = [mark for mark in marks if isinstance(mark, str)] or ranges
             hint = base if isinstance(marks[0], str) else Annotated[base, marks[0]]
-        nullable = typing.get_origin(hint) in {typing.Union, types.UnionType}
+        nullable = typing.get_origin(hint) is typing.Union
         if nullable:
             hint = typing.get_args(hint)[0]
         if in_range(version, ranges[0]):

@@ -224,7 +224,7 @@ class Client(Engine):
             return
         self._stopping = True
         self._wake()
-        # No thread runs during interpreter shutdown, and Python 3.14 refuses to join one.
+        # No thread runs during interpreter shutdown, and Python refuses to join one.
         if threading.current_thread() is not thread and not sys.is_finalizing():
             self._joining.call(lambda: thread.join(timeout))
 
