@@ -6,7 +6,6 @@ import enum
 class Code(enum.IntEnum):
     """The first three digits of a code are the HTTP status."""
 
-    BAD_REQUEST = 400
     LOGIN_NEEDED = 401
     DENIED = 40301
     NO_SUCH_PATH = 404

@@ -222,7 +222,7 @@ def _load_control(
 ) -> tuple[RaftLog, list[ControlEntry], int]:
     """Return the Raft log, all valid entries in its file or in `rebuilt`, and the size of that."""
     data = rebuilt or read_whole(directory, RAFT_LOG_NAME) or b""
-    scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
+    scanned, _good_size = scan_entries(data, seed=seed)
     return RaftLog.from_scan(start.base, start.term_before, scanned), scanned, len(data)
 
 

@@ -86,7 +86,7 @@ def _discard_tail(
     if last <= start.base_offset:
         return False
     data = read_whole(directory, RAFT_LOG_NAME) or b""
-    scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
+    scanned, _good_size = scan_entries(data, seed=seed)
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
     if raft_log.control_count < mark.position.own:
         return False  # flushed control entries are lost, so batch epochs cannot be checked

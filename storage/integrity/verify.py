@@ -174,7 +174,7 @@ def _verify_log(
     data = read_whole(directory, RAFT_LOG_NAME) or b""
     files = PartitionFiles(directory, identity.checksum_seed, _INDEX_INTERVAL_BYTES)
     try:
-        scanned, good_size = scan_entries(data, first_n=None, seed=files.seed)
+        scanned, good_size = scan_entries(data, seed=files.seed)
         raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
         readable = raft_log.control_count
         if readable < mark.own:

@@ -38,7 +38,7 @@ def restrict_all_votes(root: Directory) -> None:
 
 def _replica_count(directory: Directory) -> int:
     seed = load_partition_identity(directory).checksum_seed
-    entries, _ = scan_entries(read_whole(directory, RAFT_LOG_NAME) or b"", first_n=None, seed=seed)
+    entries, _ = scan_entries(read_whole(directory, RAFT_LOG_NAME) or b"", seed=seed)
     for entry in reversed(entries):
         if entry.kind is EntryKind.CONFIGURATION:
             members = decode_voters(entry.body)

@@ -242,7 +242,7 @@ def _read_control_entries(disk: PartitionDisk) -> _ControlEntries:
     start = disk.start
     assert start is not None
     data = read_whole(disk.files.directory, RAFT_LOG_NAME)
-    scanned, good_size = scan_entries(data or b"", first_n=None, seed=disk.files.seed)
+    scanned, good_size = scan_entries(data or b"", seed=disk.files.seed)
     raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
     return _ControlEntries(raft_log, good_size, data == raft_log.encode(seed=disk.files.seed))
 

@@ -79,14 +79,11 @@ def _encoded_size(entry: ControlEntry) -> int:
     return _HEAD.size + _FIELDS.size + len(entry.body)
 
 
-def scan_entries(
-    data: Buffer, *, first_n: int | None, seed: int = 0
-) -> tuple[list[ControlEntry], int]:
+def scan_entries(data: Buffer, *, seed: int = 0) -> tuple[list[ControlEntry], int]:
     """Decode entries up to the first corrupt or out-of-order record.
 
     Args:
         data: The contents of `raft-log`.
-        first_n: The required number of the first entry, or None to accept any.
         seed: The partition seed.
 
     Returns:
@@ -104,10 +101,7 @@ def scan_entries(
         if record is None:
             break
         entry = _decode_fields(record)
-        if entries:
-            if not _follows(entry, entries[-1]):
-                break
-        elif first_n is not None and entry.n != first_n:
+        if entries and not _follows(entry, entries[-1]):
             break
         entries.append(entry)
         position += _HEAD.size + len(record)

@@ -187,9 +187,7 @@ FORMATS = {
         lambda data: plan_nodes.decode_plan("0" * 32, data),
         (znodes.BadZnode,),
     ),
-    "own entries": Format(
-        control_entries, lambda data: raft_log.scan_entries(data, first_n=None), (WrongDirectory,)
-    ),
+    "own entries": Format(control_entries, raft_log.scan_entries, (WrongDirectory,)),
     "voters": Format(written(voters.Members, b"\1"), voters.decode_voters, (WrongDirectory,)),
     "log start": Format(
         lambda _, rng: entries.encode_log_start(Offset(rng.choice([0, 2**62]))),

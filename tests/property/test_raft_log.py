@@ -129,11 +129,11 @@ def test_trimmed_and_untrimmed_files_load_the_same_log(operations: list[tuple[st
     whole = log.encode()
     offsets = {position.offset for position in model.positions()}
     for offset in offsets:
-        log = RaftLog(LOG_BEGIN, LeaderEpoch(0), scan_entries(whole, first_n=0)[0])
+        log = RaftLog(LOG_BEGIN, LeaderEpoch(0), scan_entries(whole)[0])
         log.trim(log.lowest_at(offset))
         term = log.term_before(log.base)
         for data in (whole, log.encode()):
-            again = RaftLog.from_scan(log.base, term, scan_entries(data, first_n=None)[0])
+            again = RaftLog.from_scan(log.base, term, scan_entries(data)[0])
             assert again.entries == log.entries
             assert again.base == log.base
 
@@ -167,7 +167,7 @@ def test_every_truncation_of_a_file_gives_a_prefix(
     ends = [sum(map(len, records[:count])) for count in range(len(records) + 1)]
     for cut in range(len(data) + 1):
         whole = sum(end <= cut for end in ends) - 1
-        assert scan_entries(data[:cut], first_n=0) == (entries[:whole], ends[whole])
+        assert scan_entries(data[:cut]) == (entries[:whole], ends[whole])
 
 
 @given(ENTRIES, st.integers(1, 255))
@@ -181,7 +181,7 @@ def test_scan_stops_at_the_entry_with_a_flipped_byte(
     for place in range(len(data)):
         data[place] ^= flip
         whole = sum(end <= place for end in ends) - 1
-        assert scan_entries(data, first_n=None) == (entries[:whole], ends[whole])
+        assert scan_entries(data) == (entries[:whole], ends[whole])
         data[place] ^= flip
 
 
@@ -192,7 +192,7 @@ def test_trailing_garbage_is_ignored(
     entries = ascending(parts)
     data = b"".join(map(encode_entry, entries))
     try:
-        found, size = scan_entries(data + garbage, first_n=0)
+        found, size = scan_entries(data + garbage)
     except WrongDirectory:
         raise AssertionError("garbage was mistaken for a record of a newer version") from None
     assert (found, size) == (entries, len(data))

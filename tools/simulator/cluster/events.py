@@ -23,7 +23,6 @@ class Kind(enum.IntEnum):
     DISK = 2
     CALL = 3
     LINK = 4
-    TROUBLE = 5
 
 
 class EventLoop(Scheduler):

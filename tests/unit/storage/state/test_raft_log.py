@@ -50,14 +50,13 @@ def test_a_record_is_laid_out_as_documented() -> None:
 
 def test_encoded_entries_round_trip() -> None:
     data = file_of(ENTRIES)
-    assert scan_entries(data, first_n=0) == (ENTRIES, len(data))
-    assert scan_entries(memoryview(data), first_n=None) == (ENTRIES, len(data))
-    assert scan_entries(b"", first_n=0) == ([], 0)
+    assert scan_entries(data) == (ENTRIES, len(data))
+    assert scan_entries(memoryview(data)) == (ENTRIES, len(data))
+    assert scan_entries(b"") == ([], 0)
 
 
-def test_scan_stops_at_an_unexpected_first_number() -> None:
-    assert scan_entries(file_of(ENTRIES[2:]), first_n=0) == ([], 0)
-    assert scan_entries(file_of(ENTRIES[2:]), first_n=2)[0] == ENTRIES[2:]
+def test_scan_accepts_any_first_number() -> None:
+    assert scan_entries(file_of(ENTRIES[2:]))[0] == ENTRIES[2:]
 
 
 @pytest.mark.parametrize(
@@ -65,13 +64,13 @@ def test_scan_stops_at_an_unexpected_first_number() -> None:
 )
 def test_a_scan_stops_at_a_break_in_number_offset_or_term(breaking: ControlEntry) -> None:
     good = file_of(ENTRIES)
-    assert scan_entries(good + encode_entry(breaking), first_n=0) == (ENTRIES, len(good))
+    assert scan_entries(good + encode_entry(breaking)) == (ENTRIES, len(good))
 
 
 def test_trailing_garbage_and_zeros_are_ignored() -> None:
     good = file_of(ENTRIES)
     for tail in (bytes(200), b"\xff" * 200, b"\0\0\0\x1a" + bytes(60)):
-        assert scan_entries(good + tail, first_n=0) == (ENTRIES, len(good))
+        assert scan_entries(good + tail) == (ENTRIES, len(good))
 
 
 @pytest.mark.parametrize(("version", "kind"), [(2, 1), (1, 4), (1, 0)])
@@ -82,7 +81,7 @@ def test_valid_record_in_a_newer_format_raises_instead_of_being_truncated(
     size = struct.pack(">I", len(fields))
     record = size + struct.pack(">I", crc32c(size + fields)) + fields
     with pytest.raises(WrongDirectory, match=f"format {version} and kind {kind}") as caught:
-        scan_entries(file_of(ENTRIES) + record, first_n=0)
+        scan_entries(file_of(ENTRIES) + record)
     assert caught.value.hint
 
 
