@@ -204,9 +204,8 @@ def hold_requests(
 
 def _ranges(group: Group, block: Block, offsets: Collection[int]) -> Iterator[tuple[int, int, int]]:
     """Yield a block's acked offsets as (start, end, attempt), if they are still in flight."""
-    in_flight, marks = group.core.in_flight, bytearray(b"\xff") * block.size
-    for offset in offsets:
-        marks[offset - block.base] = block.marks[offset - block.base]
+    in_flight = group.core.in_flight
+    marks = block.marks_at(offsets)
     runs = [run.span() for run in OPEN_RUNS.finditer(marks)]
     if sum(end - start for start, end in runs) < len(offsets) or not in_flight.has(block):
         gone = (offset for offset in offsets if marks[offset - block.base] != OPEN)
