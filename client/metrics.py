@@ -46,7 +46,7 @@ class ConsumerMetrics(msgspec.Struct, frozen=True):
     records_acked: int = 0
     """The total number of acks that the coordinator has stored."""
     records_nacked: int = 0
-    """The total number of stored nacks, including ack timeouts."""
+    """The total number of failed attempts, including ack timeouts."""
     records_rejected: int = 0
     """The total number of stored rejections."""
     buffer_used_bytes: int = 0

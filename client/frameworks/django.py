@@ -68,6 +68,8 @@ class DjangoThread:
             connection.commit()
 
     def after_failure(self) -> None:
+        if not uses_django():
+            return
         with suppress(Exception):  # the record has failed already
             self.commit()  # a retry on another thread would wait for the lock of the store's id
         # If the call has turned autocommit off, later calls would never be committed. If it was off

@@ -172,6 +172,8 @@ def test_run_repeats_a_futile_call_itself(broker, forwards):
         assert of_key == sorted(of_key)
     in_place = [one for one in bad if calls.index((one, 2)) == calls.index((one, 1)) + 1]
     assert len(in_place) > len(bad) // 2
+    totals = consumer.metrics()
+    assert (totals.records_nacked, totals.records_rejected) == (2 * len(bad), 0)
 
 
 def test_no_retry_in_place_overtakes_a_record_whose_send_has_failed(broker, monkeypatch):
