@@ -27,6 +27,22 @@ if TYPE_CHECKING:
 _TaskLoop = Iteration[asyncio.Task[object]]
 
 
+class _ExitWatch:
+    """Notes a loop that an exception has ended, when the loop drops its iterator.
+
+    Python ignores a Ctrl-C in `__del__`, so only the iterators that need this object have it.
+    """
+
+    def __init__(self, group: Group, loop: _TaskLoop, loop_code: CodeType) -> None:
+        self._group = group
+        self._loop = loop
+        self._loop_code = loop_code
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing() and is_raising(self._loop_code):
+            self._group.unprocessed.failed.append(self._loop)
+
+
 class RecordIterator(GeneratorMethods[Record]):
     """Yields a consumer's records until it is closed."""
 
@@ -40,10 +56,6 @@ class RecordIterator(GeneratorMethods[Record]):
         self._acks_after = False
         self._is_over = False
         self._next_yield_s = clock_s() + YIELD_INTERVAL_S
-
-    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if not is_finalizing() and self._group and self._loop and is_raising(self._loop_code):
-            self._group.unprocessed.failed.append(self._loop)
 
     async def __anext__(self) -> Record:
         consumer = self._consumer
@@ -93,6 +105,8 @@ class RecordIterator(GeneratorMethods[Record]):
         loop = current_task_loop()
         self._consumer._begin_loop(group, loop)
         self._loop, self._acks_after = loop, group.acks_after
+        if self._loop_code is not None:
+            self._exit_watch = _ExitWatch(group, loop, self._loop_code)
 
     async def aclose(self) -> None:
         """End the iteration."""
