@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 
+import msgspec
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record
@@ -207,6 +208,36 @@ def test_handler_cannot_commit_its_writes_without_the_id(database, wrap, tmp_pat
     with pytest.raises(sqlite3.DatabaseError, match="must not end its transaction"):
         wrap(database, handler)(ORDER)
     assert sales(tmp_path) == []
+
+
+@pytest.mark.parametrize("statement", ["COMMIT", "END", "ROLLBACK"])
+@pytest.mark.parametrize("between", ["own transaction", "own authorizer", "failed call"])
+def test_handler_cannot_end_its_transaction_with_a_cached_statement(
+    database, wrap, tmp_path, statement, between
+):
+    def handler(message):
+        sell(database, message)
+        database.connection.execute(statement)
+
+    assert wrap(database, lambda _: between != "failed call")(OTHER) == (between != "failed call")
+    if between == "own authorizer":
+        database.connection.set_authorizer(lambda *_: sqlite3.SQLITE_OK)
+    for _ in range(2):
+        database.connection.execute("BEGIN")
+        database.connection.execute(statement)
+        with pytest.raises(sqlite3.DatabaseError, match="must not end its transaction"):
+            wrap(database, handler)(ORDER)
+    assert sales(tmp_path) == []
+
+
+@pytest.mark.parametrize("key", ['"\\', "a\nb\u2028\0", "é😀", 0, 1.5, ("a", 2**70)])
+def test_id_is_stored_as_the_json_of_name_and_key(database, key):
+    seen = []
+    handle = idempotent(database, name="n", key=lambda _: key)(seen.append)
+    assert [handle(ORDER), handle(OTHER)] == [True, True]
+    assert seen == [ORDER]
+    stored = database.connection.execute("SELECT id FROM ringlog_processed_v1").fetchall()
+    assert stored == [(msgspec.json.encode(["n", key]).decode(),)]
 
 
 def test_swallowed_rollback_is_a_failure(database):
