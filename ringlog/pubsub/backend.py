@@ -24,6 +24,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+import msgspec
+
 from ringlog.pubsub.avro import Avro
 from ringlog.pubsub.config import Config
 from ringlog.pubsub.names import Topic, dead_letter_topic, flatten_subscription
@@ -86,8 +88,7 @@ class Subscription:
         return dead_letter_topic(self.topic, None if self.temporary else self.name)
 
 
-@dataclass(frozen=True, eq=False)
-class Delivery:
+class Delivery(msgspec.Struct, frozen=True, eq=False):
     """One received message."""
 
     body: bytes

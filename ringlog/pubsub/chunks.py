@@ -7,9 +7,10 @@ separated by spaces.
 """
 
 import contextlib
-import dataclasses
 import hashlib
 from collections.abc import Callable, Iterator
+
+import msgspec
 
 from ringlog.pubsub.backend import Backend, Delivery
 from ringlog.pubsub.errors import SchemaError
@@ -53,7 +54,7 @@ def load(backend: Backend, topic: Topic, delivery: Delivery) -> Delivery:
             if hashlib.sha256(body).hexdigest() != digest:
                 body = chunks.get_kept(digest)
         if hashlib.sha256(body).hexdigest() == digest:
-            return dataclasses.replace(delivery, body=body, properties=properties)
+            return msgspec.structs.replace(delivery, body=body, properties=properties)
     raise SchemaError("The chunks of this message have expired or are damaged.")
 
 

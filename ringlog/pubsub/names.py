@@ -4,6 +4,7 @@ import hashlib
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 QOS_LEVELS = ("q0", "q1", "q2")
 CLASSES = ("flow", "request", "response", "notify")
@@ -27,7 +28,7 @@ class Topic:
     flat: str
     """A unique name that starts with the tenant: at most 206 characters of `[a-z0-9.-]`."""
 
-    @property
+    @cached_property
     def qos(self) -> int:
         """0 for best effort, 1 for at least once, 2 for at least once with duplicates filtered."""
         return QOS_LEVELS.index(self.kind) if self.kind in QOS_LEVELS else 1

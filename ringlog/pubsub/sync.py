@@ -12,6 +12,8 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Generic, Self, TypeVar, get_args
 
+import msgspec
+
 from ringlog._logs import contain_errors
 from ringlog.client.clock import monotonic
 from ringlog.client.runtime.failure_watch import note_failure
@@ -369,7 +371,7 @@ class Consumer(_Closing, Generic[T]):
                 return None
             if delivery.key is not None:
                 attempt = max(delivery.attempt, self._attempts.get(delivery.key) + 1)
-                delivery = dataclasses.replace(delivery, attempt=attempt)
+                delivery = msgspec.structs.replace(delivery, attempt=attempt)
             return self._admit(delivery, [(receiver, delivery)])
         except self._transient as error:
             self._reconnect_at = monotonic() + self._link.failed(error)
@@ -382,7 +384,7 @@ class Consumer(_Closing, Generic[T]):
         copies = self._live_copies(entry)
         if not copies and not self._subscription.temporary:
             return None
-        delivery = dataclasses.replace(entry.delivery, attempt=entry.delivery.attempt + 1)
+        delivery = msgspec.structs.replace(entry.delivery, attempt=entry.delivery.attempt + 1)
         return self._admit(delivery, copies)
 
     def _admit(
@@ -398,23 +400,28 @@ class Consumer(_Closing, Generic[T]):
             self._ack_copies(entry)
         if qos == 0:
             return message
+        if filter_id is not None and not self._claim_id(filter_id, entry):
+            return None
+        self._unacked[message] = entry
+        if not self._subscription.temporary:
+            self._attempts.set(delivery.key, delivery.attempt)
+            self._start_ack_timer(message, copies[0][0])
+        return message
+
+    def _claim_id(self, filter_id: str, entry: _Unacked) -> bool:
+        """Note that the application holds a q2 message, or handle a duplicate and return False."""
         with self._lock:
             if filter_id in self._unacked_by_id:
                 # This may be a redelivery of the very message that the application holds, so
                 # acking it now could lose the message. It gets the same answer as the first copy.
                 self._unacked_by_id[filter_id].copies += entry.copies
-                return None
-            if filter_id is None or not self._acked.contains(*self._scope, filter_id):
-                self._unacked[message] = entry
-                if filter_id is not None:
-                    self._unacked_by_id[filter_id] = entry
-                if not self._subscription.temporary:
-                    self._attempts.set(delivery.key, delivery.attempt)
-                    self._start_ack_timer(message, copies[0][0])
-                return message
+                return False
+            if not self._acked.contains(*self._scope, filter_id):
+                self._unacked_by_id[filter_id] = entry
+                return True
         log.info("The %s skipped a duplicate of message %r.", self._link.name, filter_id)
         self._ack_copies(entry)
-        return None
+        return False
 
     def _decode(self, entry: _Unacked) -> Message[T] | None:
         """Return the message, or dead-letter it if it is malformed or has had all its attempts."""
@@ -429,7 +436,7 @@ class Consumer(_Closing, Generic[T]):
             return Message(value, entry.delivery)
         except SchemaUnavailable as error:
             log.warning("The %s is waiting for a schema: %s", self._link.name, error)
-            entry.delivery = dataclasses.replace(entry.delivery, attempt=failures)
+            entry.delivery = msgspec.structs.replace(entry.delivery, attempt=failures)
             self._local_retries.appendleft(entry)
             self._reconnect_at = monotonic() + _SCHEMA_RETRY_S
             self._backend.workers.call_later(_SCHEMA_RETRY_S + 0.1, self._subscription.notify)
@@ -439,7 +446,7 @@ class Consumer(_Closing, Generic[T]):
             return None
         except self._transient:
             if self._subscription.temporary:  # the broker will not deliver it again
-                entry.delivery = dataclasses.replace(entry.delivery, attempt=failures)
+                entry.delivery = msgspec.structs.replace(entry.delivery, attempt=failures)
                 self._local_retries.appendleft(entry)
             raise
 
@@ -503,6 +510,8 @@ class Consumer(_Closing, Generic[T]):
         if not isinstance(message, Message):
             raise TypeError(f"Expected the Message from receive(), not {type(message).__name__}.")
         self._link.check_open()
+        if self._subscription.topic.qos < 2:
+            return self._unacked.pop(message, None)  # atomic, so only one answer gets the entry
         with self._lock:
             entry = self._unacked.get(message)
             if entry is not None and entry.filter_id is not None:

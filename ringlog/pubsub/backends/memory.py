@@ -6,6 +6,8 @@ from collections import deque
 from collections.abc import Mapping
 from typing import Any
 
+import msgspec
+
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.errors import SubscriptionBusy
 from ringlog.pubsub.names import Topic
@@ -83,7 +85,7 @@ class _Receiver(Receiver):
         with _changed:
             if not _changed.wait_for(self._ready, timeout):
                 return None
-            delivery = dataclasses.replace(self._queue.backlog.popleft(), token=self._queue)
+            delivery = msgspec.structs.replace(self._queue.backlog.popleft(), token=self._queue)
             self._unacked[delivery] = None
             return delivery
 
@@ -94,7 +96,7 @@ class _Receiver(Receiver):
     def nack(self, delivery: Delivery) -> bool:
         with _changed:
             self.ack(delivery)
-            retry = dataclasses.replace(delivery, attempt=delivery.attempt + 1)
+            retry = msgspec.structs.replace(delivery, attempt=delivery.attempt + 1)
             delivery.token.backlog.append(retry)
             _changed.notify_all()
         return True

@@ -27,6 +27,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any
 
+import msgspec
 from paho.mqtt.client import DisconnectFlags, MQTTMessage
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 from paho.mqtt.packettypes import PacketTypes
@@ -405,7 +406,7 @@ class _Receiver(Receiver):
         """Replace a message with a copy on the retry topic."""
         headers = {**delivery.properties, _ATTEMPT: str(attempt)}
         self._presence.publish(
-            self._retry_path, 1, dataclasses.replace(delivery, properties=headers)
+            self._retry_path, 1, msgspec.structs.replace(delivery, properties=headers)
         )
         self.ack(delivery)
 
