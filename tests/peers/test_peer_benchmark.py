@@ -1,5 +1,6 @@
 """Tests of `ringlog bench peers` against real servers. Run them with `tools/test peers`."""
 
+import inspect
 import json
 import os
 import subprocess
@@ -8,7 +9,8 @@ import sys
 import pytest
 import redis
 
-from ringlog.tools.bench.peers import brokers, records
+from ringlog.client import RinglogError
+from ringlog.tools.bench.peers import brokers, records, stage_job, stages
 from ringlog.tools.bench.peers.driver import Meter
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster, pytest.mark.timeout(900)]
@@ -90,3 +92,24 @@ def test_three_encrypted_replicas_are_compared(tmp_path):
     report = json.loads(subprocess.check_output([*command, "--data-dir", tmp_path]))
     assert [one["name"] for one in report["brokers"]] == ["ringlog", "Kafka", "Kafka, flushing"]
     assert all(side["rates"][1] > 0 for side in report["consume"]["sides"])
+
+
+def test_a_stage_is_compared_with_quix_streams(tmp_path):
+    rows = stages.measure(tmp_path, records=200, runs=1, warm_up=0)[0].rows
+    assert list(rows) == [
+        "ringlog, exactly once",
+        "Quix Streams, exactly once",
+        "Quix Streams, at least once",
+    ]
+    assert all(row["records_per_s"] > 0 and row["stage_cpu_us"] > 0 for row in rows.values())
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_a_stage_with_wrong_results_gives_no_figures(tmp_path, monkeypatch):
+    (module := tmp_path / "wrong_job.py").write_text(
+        inspect.getsource(stage_job).replace('len(order["items"])', "0")
+    )
+    monkeypatch.setattr(stage_job, "__name__", module.stem)
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    with pytest.raises(RinglogError, match="did not write one correct result for each order"):
+        stages.measure(tmp_path, records=20, runs=1, warm_up=0)

@@ -8,10 +8,10 @@ from collections import Counter
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.tools.launch.peer_servers import QUIX_STREAMS
 from tests.features.kafka.wire import KafkaBroker
 from tests.features.queue.queues import install
 from tests.features.transactions.raw import values
-from tests.fixtures.software import QUIX_STREAMS
 from tests.fixtures.waiting import until
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]

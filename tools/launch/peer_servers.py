@@ -11,6 +11,7 @@ import os
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -26,6 +27,7 @@ KAFKA_VERSION = "4.3.1"
 RABBITMQ_VERSION = "4.2"
 KAFKA_PACKAGE = f"kafka_2.13-{KAFKA_VERSION}"
 RABBITMQ_PACKAGE = f"rabbitmq-{RABBITMQ_VERSION}"
+QUIX_STREAMS = "quixstreams==3.28.1"
 
 QUICK_JAVA = ("java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 """A JVM that starts quickly but never reaches full speed. Do not measure with it."""
@@ -170,6 +172,18 @@ def rabbitmq_prefix() -> Path:
         from_conda_forge(folder, f"rabbitmq-server={RABBITMQ_VERSION}")
 
     return cached(RABBITMQ_PACKAGE, install)
+
+
+def quix_streams_path() -> Path:
+    """Return a directory for `PYTHONPATH` that holds Quix Streams, installing it once.
+
+    It needs older releases of confluent-kafka and pydantic, so it stays out of this environment.
+    """
+
+    def install(folder: Path) -> None:
+        run(sys.executable, "-m", "pip", "install", "--target", folder, QUIX_STREAMS)
+
+    return cached(f"{QUIX_STREAMS.replace('==', '-')}-{sys.implementation.cache_tag}", install)
 
 
 def kafka(

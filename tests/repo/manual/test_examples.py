@@ -2,9 +2,9 @@
 
 import pytest
 
+from ringlog.tools.launch.peer_servers import QUIX_STREAMS
 from tests.features.queue.queues import install
 from tests.fixtures.paths import ROOT
-from tests.fixtures.software import QUIX_STREAMS
 from tests.repo.manual import outputs
 from tests.repo.manual.reader import Reader
 from tests.repo.manual.steps import Run, steps_of

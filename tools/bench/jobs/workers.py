@@ -59,14 +59,18 @@ def measure(folder: Path | None, *, records: int, runs: int) -> Grid:
     return Grid(f"A worker's CPU time on {records:,} JSON orders", columns, rows)
 
 
+def worker_environment(address: str) -> dict[str, str]:
+    """Leave out the user's variables, which may name another cluster or change a setting."""
+    environment = {key: text for key, text in os.environ.items() if not key.startswith("RINGLOG_")}
+    return {**environment, "RINGLOG_BOOTSTRAP_SERVERS": address}
+
+
 def _cpu_s(address: str, name: str, topic: str) -> float:
     """Run one worker to the end of a topic, and return its CPU time."""
     function, *options = WORKERS[name].split()
     command = [sys.executable, "-m", "ringlog", "worker", f"{worker_functions.__name__}:{function}"]
     command += ["--topic", topic, "--group", uuid.uuid4().hex, "--until-end", *options]
-    # The user's variables may name another cluster, or change the worker's settings.
-    environment = {key: text for key, text in os.environ.items() if not key.startswith("RINGLOG_")}
-    environment["RINGLOG_BOOTSTRAP_SERVERS"] = address
+    environment = worker_environment(address)
     before = os.times()
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     after = os.times()

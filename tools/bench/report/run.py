@@ -80,6 +80,8 @@ STEPS = {
     ),
     "sends": Step("sends --records 100000", _FEW, takes_logs=True),
     "handlers": Step("handlers --records 100000", _FEW, takes_logs=True),
+    "workers": Step("workers --records 100000", _FEW, limit_s=600),
+    "stages": Step("stages --runs 3 --warm-up 5", f"{_FEW} --warm-up 0", limit_s=600),
     "waiting": Step(
         "waiting --wait-ms 100 2000 --seconds 3",
         "--handlers 4 --wait-ms 5 20 --seconds 1",
@@ -140,6 +142,8 @@ DEFAULT_STEPS = [
         "values",
         "sends",
         "handlers",
+        "workers",
+        "stages",
         "waiting",
         "steady",
         "reads",

@@ -262,6 +262,20 @@ def _workers(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_grids({"workers": workers.measure(data_dir, **sizes)})
 
 
+@scenario("stages", shared.records(200_000), shared.warm_up, shared.runs)
+def _stages(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Compare `ringlog worker --output` with Quix Streams on Kafka.
+
+    Starts Apache Kafka, which needs Java and Maven. The first run downloads Kafka and Quix Streams
+    into the cache directory.
+    """
+    require_extra("this benchmark", "bench", "confluent_kafka")
+    from ringlog.tools.bench.peers import stages
+
+    grid, warm_ups = stages.measure(data_dir, **sizes)
+    return Outcome({"stages": grid, "warm_ups": warm_ups}, [grid.table()], list(map(str, warm_ups)))
+
+
 @scenario(
     "waiting",
     shared.count("--handlers", 1000, "The largest number of handlers.", 1000),
