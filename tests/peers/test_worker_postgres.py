@@ -21,9 +21,15 @@ import asyncpg, psycopg, sqlalchemy
 engine = sqlalchemy.create_engine(URL.replace("postgresql", "postgresql+psycopg2"))
 
 async def open_pool():
-    global pool
-    async with asyncpg.create_pool(URL, min_size=2) as pool:
+    global database
+    async with asyncpg.create_pool(URL, min_size=2) as database:
         yield
+
+async def open_connection():
+    global database
+    database = await asyncpg.connect(URL)
+    yield
+    await database.close()
 
 def with_psycopg(number: int):
     note("started", number)
@@ -37,7 +43,7 @@ def with_sqlalchemy(number: int):
 
 async def with_asyncpg(number: int):
     note("started", number)
-    note("done", await pool.fetchval(f"SELECT {number}"))
+    note("done", await database.fetchval(f"SELECT {number}"))
 """
 
 
@@ -47,6 +53,7 @@ async def with_asyncpg(number: int):
         (["with_psycopg"], 1),
         (["with_sqlalchemy", "--concurrency", "2"], 50),
         (["with_asyncpg", "--lifespan", "shop:open_pool"], 1),
+        (["with_asyncpg", "--lifespan", "shop:open_connection"], 1),
     ],
 )
 def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, jobs):
@@ -60,7 +67,7 @@ def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, job
         postgres.stop()
         for number in range(jobs):
             producer.send(shop.name, b"%d" % (number + 1))
-        if "--lifespan" in arguments:
+        if "shop:open_connection" in arguments:  # a pool reconnects, so it is not reopened
             logged(process, "cannot open the lifespan")
         else:
             until(lambda: len(shop.lines("started")) > 3)
