@@ -15,6 +15,7 @@ from ringlog.tools.bench.report import run
 from ringlog.tools.bench.report.tables import tables_of
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
+from ringlog.tools.launch import peer_servers
 
 
 @pytest.fixture
@@ -166,6 +167,7 @@ def test_steps_end_when_the_time_is_used_up(report, monkeypatch, capsys):
 @pytest.mark.peers
 @pytest.mark.timeout(1_800)
 def test_every_step_gives_a_table(report, tmp_path):
+    peer_servers.kafka_class_path()  # most steps do not download Kafka
     (page := tmp_path / "page").write_text(marked(*run.STEPS))
     assert report(",".join(run.STEPS), "--page", page, "--seconds", "1780") == Exit.DONE
     text = page.read_text()
