@@ -300,7 +300,7 @@ def test_a_swallowed_error_is_no_success(broker, shop, errors):
     assert "one of its statements has failed" in str(*errors)
 
 
-@pytest.mark.filterwarnings("ignore:Exception ignored in.*(SSCursor|MySQLResult)")
+@pytest.mark.filterwarnings("ignore:Exception ignored while calling.*(SSCursor|MySQLResult)")
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("driver", ["psycopg", MYSQL])
 def test_a_result_that_still_streams_fails_its_record(broker, shop, driver, errors, fails):
