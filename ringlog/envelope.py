@@ -13,12 +13,9 @@ from typing import Any, Self, TypedDict
 
 import msgspec
 
-from ringlog.client.clock import monotonic
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
 from ringlog.client.producer.serializers import Headers, to_headers
 from ringlog.client.record import Record
-from ringlog.client.runtime import forks
-from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.values.json_writer import SHARED_WRITER, JsonWriter
 from ringlog.client.values.typed_values import convert, json_decoder
 
@@ -29,8 +26,6 @@ _CONTENT_TYPE, _JSON, _BINARY = "content-type", "application/json", "application
 _BYTES = (bytes, bytearray, memoryview)
 _NUMBERS = (int, float)
 _UUID_VARIANTS = dict(zip("0123456789abcdef", "89ab" * 4, strict=True))
-_IDS_PER_BLOCK = 32
-_BLOCK_LIFETIME_S = 0.001
 _CHECKING_WRITER = JsonWriter(check_every_value=True)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
@@ -39,32 +34,11 @@ _LIKE_SECONDS = (1e9, 1e10)
 """As seconds these are the years 2001 to 2286, and as milliseconds the first months of 1970."""
 
 
-class _IdSource:
-    """Reads random bytes in blocks, because a system call for each id would slow a burst of sends.
-
-    A block expires quickly, so that the clones of a virtual machine do not share it.
-    """
-
-    def __init__(self) -> None:
-        self._spare: list[str] = []
-        """The 32 hexadecimal digits of each id that is left in the block."""
-        self._expires_s = 0.0
-        forks.in_child(self._spare.clear)
-
-    def new_id(self) -> str:
-        """Return what `str(uuid.uuid4())` does, without the cost of a `UUID` object."""
-        if not FORK_MARK[0]:
-            forks.notice()
-        now_s = monotonic()
-        if now_s >= self._expires_s:
-            self._spare.clear()
-        try:
-            text = self._spare.pop()
-        except IndexError:
-            text, *self._spare[:] = os.urandom(16 * _IDS_PER_BLOCK).hex(" ", 16).split()
-            self._expires_s = now_s + _BLOCK_LIFETIME_S
-        variant = _UUID_VARIANTS[text[16]]
-        return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"
+def _new_id() -> str:
+    """Return what `str(uuid.uuid4())` does, without the cost of a `UUID` object."""
+    digits = os.urandom(16).hex()
+    variant = _UUID_VARIANTS[digits[16]]
+    return f"{digits[:8]}-{digits[8:12]}-4{digits[13:16]}-{variant}{digits[17:20]}-{digits[20:]}"
 
 
 class Message(TypedDict):
@@ -84,7 +58,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
         received = Envelope.from_record(record)
     """
 
-    id: str = msgspec.field(default_factory=_IdSource().new_id)
+    id: str = msgspec.field(default_factory=_new_id)
     """Identifies the message among those of its `source`. Keep it when you send a message again."""
     timestamp: float = msgspec.field(default_factory=lambda: time.time_ns() // 1000 / 1000)
     """Unix time in milliseconds. It is sent with a precision of one microsecond."""

@@ -2,11 +2,8 @@
 
 import json
 import random
-import subprocess
-import sys
 import time
 import uuid
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -186,33 +183,13 @@ def test_a_timestamp_in_seconds_is_refused_but_a_time_in_1970_can_be_read():
     assert Envelope.from_record(Record(**sent.to_message())) == sent
 
 
-def test_default_ids_are_distinct_random_uuids():
-    with ThreadPoolExecutor(4) as threads:
-        ids = set(threads.map(lambda _: envelope().id, range(2000)))
-    assert len(ids) == 2000
-    assert all(one == str(uuid.UUID(one, version=4)) for one in ids)
-    assert sum(len(set(column)) == 16 for column in zip(*ids, strict=True)) == 30
-
-
-def test_random_bytes_are_not_kept_for_later_ids(monkeypatch):
-    envelope()
-    time.sleep(0.02)
-    monkeypatch.setattr("ringlog.envelope._IDS_PER_BLOCK", 1)
-    monkeypatch.setattr("os.urandom", bytes)
-    assert envelope().id == str(uuid.UUID(int=0, version=4))
-
-
-@pytest.mark.parametrize("fork", ["os.fork", "ctypes.PyDLL(None).fork"])
-def test_forked_child_has_ids_of_its_own(fork):
-    program = f"""
-import ctypes, os
-from ringlog import envelope
-envelope.monotonic = lambda: 0
-envelope.Envelope(source="shop", type="sold")
-{fork}()
-os.write(1, envelope.Envelope(source="shop", type="sold").id.encode() + b" ")
-"""
-    assert len(set(subprocess.check_output([sys.executable, "-c", program]).split())) == 2
+def test_default_id_is_what_the_uuid_module_makes_of_the_same_bytes(monkeypatch):
+    rng = random.Random(1)
+    for _ in range(200):
+        data = rng.randbytes(16)
+        with monkeypatch.context() as patch:
+            patch.setattr("os.urandom", lambda _size, data=data: data)
+            assert envelope().id == str(uuid.uuid4())
 
 
 def test_time_is_rounded_to_the_nearest_microsecond():
