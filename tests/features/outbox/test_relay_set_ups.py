@@ -123,9 +123,9 @@ def test_listeners_setting_takes_effect(shop, local, driver, event):
 @on_postgresql
 def test_asyncpg_with_an_early_sqlalchemy_2(shop, local, tmp_path):
     install = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--no-deps"]
-    subprocess.run([*install, "--target", tmp_path / "old", "sqlalchemy==2.0.7"], check=True)
+    subprocess.run([*install, "--target", tmp_path / "old", "sqlalchemy==2.0.31"], check=True)
     start = f"import sys; sys.path.insert(0, {str(tmp_path / 'old')!r});"
-    program = ("-c", f"{start} from ringlog.tools.cli import main; main()")
+    program = ("-c", f"{start} from ringlog.tools.cli import main; sys.exit(main())")
     options = ("--until-end", "--database-url", shop.async_url)
     shop.send("orders", 1)
     with relay_process(tmp_path / "log", shop, local.address, *options, program=program) as relay:
