@@ -137,7 +137,8 @@ POST_REFUND = """
 import sys
 from fastapi.testclient import TestClient
 
-print("status", TestClient(app).post(f"/refunds/{sys.argv[1]}").status_code)
+with TestClient(app) as client:  # this runs the lifespan
+    print("status", client.post(f"/refunds/{sys.argv[1]}").status_code)
 """
 
 
