@@ -9,13 +9,12 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterator
 from itertools import repeat, starmap
-from types import CodeType
 from typing import TYPE_CHECKING
 
 from ringlog.client.aio.iterators import GeneratorMethods
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 from ringlog.client.consumer.group_operations import Group
-from ringlog.client.consumer.iterations import Iteration, is_raising
+from ringlog.client.consumer.iterations import Iteration, LoopStart, is_raising
 from ringlog.client.consumer.time_slices import time_slice
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
@@ -33,22 +32,22 @@ class _ExitWatch:
     Python ignores a Ctrl-C in `__del__`, so only the iterators that need this object have it.
     """
 
-    def __init__(self, group: Group, loop: _TaskLoop, loop_code: CodeType) -> None:
+    def __init__(self, group: Group, loop: _TaskLoop, loop_start: LoopStart) -> None:
         self._group = group
         self._loop = loop
-        self._loop_code = loop_code
+        self._loop_start = loop_start
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if not is_finalizing() and is_raising(self._loop_code):
+        if not is_finalizing() and is_raising(self._loop_start):
             self._group.unprocessed.failed.append(self._loop)
 
 
 class RecordIterator(GeneratorMethods[Record]):
     """Yields a consumer's records until it is closed."""
 
-    def __init__(self, consumer: "AsyncConsumer", loop_code: CodeType | None) -> None:
+    def __init__(self, consumer: "AsyncConsumer", loop_start: LoopStart | None) -> None:
         self._consumer = consumer
-        self._loop_code = loop_code
+        self._loop_start = loop_start
         self._group = consumer._group
         self._ready: Iterator[Record] = iter(())
         """The records that can be delivered without waiting or yielding to the event loop."""
@@ -105,8 +104,8 @@ class RecordIterator(GeneratorMethods[Record]):
         loop = current_task_loop()
         self._consumer._begin_loop(group, loop)
         self._loop, self._acks_after = loop, group.acks_after
-        if self._loop_code is not None:
-            self._exit_watch = _ExitWatch(group, loop, self._loop_code)
+        if self._loop_start is not None:
+            self._exit_watch = _ExitWatch(group, loop, self._loop_start)
 
     async def aclose(self) -> None:
         """End the iteration."""

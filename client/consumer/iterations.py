@@ -13,7 +13,7 @@ import sys
 import weakref
 from collections.abc import Callable
 from types import CodeType, FrameType
-from typing import Generic, TypeVar
+from typing import Generic, NamedTuple, TypeVar
 
 from ringlog.client.record import Record
 
@@ -21,7 +21,7 @@ LOOP_EXITED = "the loop exited without acknowledging this record"
 
 _LOOP_STARTS = ("FOR_ITER", "GET_AITER")
 _CLEAN_EXITS = (
-    *("POP_TOP", "POP_ITER", "FOR_ITER", "END_ASYNC_FOR"),  # `break`, `return` or the loop's end
+    *("POP_TOP", "POP_ITER"),  # `break`, `return` or the loop's end
     *("STORE_FAST", "STORE_NAME", "STORE_GLOBAL", "STORE_DEREF", "DELETE_FAST", "DELETE_NAME"),
     *("YIELD_VALUE", "RESUME"),  # the loop is in a generator, which is being closed
 )
@@ -45,18 +45,29 @@ class Iteration(Generic[Runner]):
         return runner is None or runner is caller or not self._is_alive(runner)
 
 
-def code_of_loop() -> CodeType | None:
-    """Return the code that has called the caller, if it is starting a `for` loop."""
-    frame = sys._getframe(1).f_back  # noqa: SLF001 documented
-    return frame.f_code if frame and _instruction_of(frame) in _LOOP_STARTS else None
+class LoopStart(NamedTuple):
+    """The instruction at which a `for` loop has begun to use its iterator."""
+
+    code: CodeType
+    instruction: int
 
 
-def is_raising(loop_code: CodeType | None) -> bool:
-    """Return True if an exception in `loop_code` is dropping the caller, which is its iterator."""
+def start_of_loop() -> LoopStart | None:
+    """Return the place that has called the caller, if it is starting a `for` loop."""
     frame = sys._getframe(1).f_back  # noqa: SLF001 documented
-    if frame is None or frame.f_code is not loop_code:
+    if frame is None or _instruction_of(frame) not in _LOOP_STARTS:
+        return None
+    return LoopStart(frame.f_code, frame.f_lasti)
+
+
+def is_raising(start: LoopStart | None) -> bool:
+    """Return True if an exception in the loop is dropping the caller, which is its iterator."""
+    frame = sys._getframe(1).f_back  # noqa: SLF001 documented
+    if frame is None or start is None or frame.f_code is not start.code:
         return False
-    return not _instruction_of(frame).startswith(_CLEAN_EXITS)
+    # `islice` drops the iterator at the head of this loop. The head of an inner loop has raised.
+    is_at_head = frame.f_lasti == start.instruction
+    return not (is_at_head or _instruction_of(frame).startswith(_CLEAN_EXITS))
 
 
 def _instruction_of(frame: FrameType) -> str:

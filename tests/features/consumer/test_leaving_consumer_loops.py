@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, AsyncConsumer, InvalidArgument, Record
+from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, InvalidArgument, Record
 from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
@@ -282,6 +282,56 @@ def test_commit_after_a_swallowed_exception_spares_the_failed_record(
         assert consumer.committed(TOPIC, 0) == 4
 
 
+def rows_of(record: Record) -> Iterable[int]:
+    yield 0
+    if record.offset == 1:
+        raise LookupError
+
+
+def test_commit_spares_a_record_whose_inner_loop_has_raised(tmp_path: Path) -> None:
+    with broker_with_topic(tmp_path, records=3) as address, member(address) as consumer:
+        with contextlib.suppress(LookupError):
+            for record in consumer:
+                for _ in rows_of(record):
+                    pass
+        assert (consumer.commit(), consumer.committed(TOPIC, 0)) == ([(TOPIC, 0)], 1)
+
+
+def test_a_loop_that_restarts_in_an_outage_uses_no_attempt_before_the_ack_timeout(
+    tmp_path: Path,
+) -> None:
+    calls = []
+    with broker_with_topic(tmp_path, records=20) as address, member(address) as consumer:
+        while len(calls) < 20:
+            with contextlib.suppress(ConnectionError):
+                for record in consumer:
+                    calls.append((record.offset, record.attempt))
+                    raise ConnectionError
+        assert consumer.metrics().records_nacked == 0
+    assert calls == [(offset, 1) for offset in range(20)]
+
+
+def test_bad_records_that_end_loops_between_commits_become_dead_letters(tmp_path: Path) -> None:
+    def work(consumer: Consumer) -> bool:
+        with BatchProducer(address) as producer:
+            producer.send(TOPIC, b"")
+        with contextlib.suppress(LookupError):
+            for record in consumer:
+                if record.offset < 2:
+                    raise LookupError
+                break
+            consumer.commit()
+        return len(admin.list_dead_letters(TOPIC, GROUP)) == 2
+
+    with (
+        broker_with_topic(tmp_path, records=2) as address,
+        member(address, ack_policy="commit", max_attempts=2, retry_backoff_ms=1) as consumer,
+        Admin(address) as admin,
+    ):
+        until(lambda: work(consumer))
+        assert [one.offset for one in admin.list_dead_letters(TOPIC, GROUP)] in ([0, 1], [1, 0])
+
+
 def test_commit_acks_the_last_record_of_a_loop_that_did_not_fail(tmp_path: Path) -> None:
     def with_break() -> None:
         for _ in consumer:
@@ -340,9 +390,13 @@ def test_a_record_that_ends_every_loop_becomes_a_dead_letter(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize(
-    ("ending", "committed"), [("raise", 1), ("slow", 1), ("break", 2), ("idle", 2)]
+    ("ending", "committed"), [("raise", 1), ("inner", 1), ("slow", 1), ("break", 2), ("idle", 2)]
 )
 def test_commit_after_a_loop_in_asyncio(tmp_path: Path, ending: str, committed: int) -> None:
+    async def rows_later(record: Record) -> AsyncIterator[int]:
+        for row in rows_of(record):
+            yield row
+
     async def work(address: str) -> int | None:
         async with AsyncConsumer(TOPIC, bootstrap_servers=address, group_id=GROUP) as consumer:
             with contextlib.suppress(LookupError, TimeoutError):
@@ -352,6 +406,9 @@ def test_commit_after_a_loop_in_asyncio(tmp_path: Path, ending: str, committed: 
                             continue
                         if ending == "raise":
                             raise LookupError
+                        if ending == "inner":
+                            async for _ in rows_later(record):
+                                pass
                         if ending == "break":
                             break
                         timeout.reschedule(asyncio.get_running_loop().time() + 0.05)

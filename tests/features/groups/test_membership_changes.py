@@ -166,6 +166,21 @@ def test_member_whose_polling_task_ended_does_not_block_the_group(address: str) 
     asyncio.run(main())
 
 
+def test_member_that_polls_in_short_tasks_stays_beyond_the_ack_timeout(address: str) -> None:
+    topic = make_topic(address, "short-tasks", records=1)
+
+    async def main() -> None:
+        settings = {"group_id": topic, "ack_timeout_ms": 300}
+        async with AsyncConsumer(topic, bootstrap_servers=address, **settings) as consumer:
+            (record,) = await asyncio.create_task(consumer.poll(30))
+            consumer.ack(record)
+            await asyncio.sleep(1.5)
+            assert await consumer.commit({(topic, 0): 1}) == []
+            assert consumer.health().state == "ok"
+
+    asyncio.run(main())
+
+
 def drop_and_collect(references: list[Consumer], warned: pytest.WarningsRecorder) -> None:
     def is_collected() -> bool:
         gc.collect()  # does nothing while another thread is collecting

@@ -190,3 +190,15 @@ def test_a_retry_does_not_wait_for_its_key_in_other_partitions() -> None:
     assert begin(prefetch) is None
     assert prefetch.take_next(10) == []
     assert place(begin(prefetch, turn)) == (0, 5)
+
+
+def test_asking_for_the_age_of_an_item_leaves_its_burst_running() -> None:
+    prefetch = queue_of((0, 1), (0, 2))
+    item = prefetch.next(None, lambda _: True, 100, in_sequence=False)
+    burst = prefetch.begin_burst(
+        item, prefetch.burst_candidates(1), lambda _: True, in_sequence=False
+    )
+    assert (prefetch.has_item_since(99), prefetch.has_item_since(100)) == (False, True)
+    assert [one.offset for one in burst] == [2]
+    prefetch.abandon(item)
+    assert prefetch.has_item_since(100)
