@@ -13,10 +13,11 @@ from ringlog.client import (
     Consumer,
     InvalidArgument,
     Output,
+    RecordTooLarge,
     RejectRecord,
     UnknownTopic,
 )
-from ringlog.client.outputs import queue, writer
+from ringlog.client.outputs import queue, results, writer
 from ringlog.idempotency import MemoryStore, idempotent
 from tests.features.transactions.native.pipeline import dead_letters_of, failing_at, numbers_except
 from tests.fixtures.waiting import until
@@ -263,6 +264,13 @@ def test_queued_batch_that_loses_a_record_is_called_again(pipeline, monkeypatch)
 
     consumer.run_batches(function, 10, until_end=True, output=pipeline.sink)
     assert sorted(pipeline.output()) == numbers_except(20, 7)
+
+
+@pytest.mark.parametrize(("count", "value"), [(100_000, b""), (32, bytes(2**20))], ids=["n", "MiB"])
+def test_one_call_may_yield_up_to_the_documented_limits(count, value):
+    assert len(results.serialized(iter([value] * count)).items) == count
+    with pytest.raises(RecordTooLarge, match="one call"):
+        results.serialized(iter([value] * (count + 1)))
 
 
 def test_record_that_the_handler_rejects_has_no_output(pipeline):
