@@ -45,7 +45,7 @@ _HINT = (
     "find out why the thread or task ended; the next poll() rejoins, and a `with` block closes "
     "the consumer promptly"
 )
-_TASK_ENDED = "the task that polled last has ended, and no other task has taken over"
+_TASK_ENDED = "the task that polled last has ended, and none has taken over in max_processing_ms"
 _TOO_SLOW = "records are waiting for commit(), and nothing was polled for {} ms (max_processing_ms)"
 _TOO_SLOW_HINT = "poll fewer records or raise max_processing_ms; the next poll() rejoins"
 

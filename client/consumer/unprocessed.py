@@ -9,10 +9,8 @@ While an exception is active, a running loop's current record is not finished ei
 a loop, nothing tells how far the application has come. `commit()` then finishes nothing, and the
 next poll gives all records back and raises.
 
-A `for` loop over the consumer has no list. If an exception has ended it, a commit spares its
-current record. The next poll gives that back, or nacks it if it is a repeat. Without a commit, the
-record waits for its ack timeout: a nack has no exception to judge, and would give the records of a
-short outage only the quick retries.
+A `for` loop over the consumer has no list. If an exception has ended it, its current record is not
+finished, and is given back in the same way.
 
 Records are given back by the next poll and not by the commit. Until then the application can still
 answer them, and a consumer that closes because of an error can blame them.
@@ -27,13 +25,13 @@ The caller holds the consumer's lock.
 """
 
 import logging
-from collections import deque
 from typing import Any
 
 from ringlog.client.consumer.iterations import LOOP_EXITED, Iteration, has_ended
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.polled_records import ListLoop
+from ringlog.client.group.failures.delays import left_loop_delay_ms
 from ringlog.client.group.member import GroupCore
 from ringlog.client.protocol.groups import NACK
 from ringlog.client.record import Record
@@ -45,6 +43,7 @@ _LOOP_HINT = (
     "if the records were processed, ack them, or let the loop run to the end of the list; in "
     "zip(), put the list first or pass strict=True"
 )
+_FAILED_HINT = "an exception has ended the loop; to retry with a backoff, nack the record"
 _EXCEPTION_HINT = (
     "if the records were processed, call commit() after the except block, or pass their offsets; "
     "if they failed, nack them"
@@ -57,10 +56,8 @@ class Unprocessed:
     def __init__(self, core: GroupCore, prefetched: PrefetchQueue, *, acks_after: bool) -> None:
         self.loops: dict[ListLoop, None] = {}
         """The loops over polled lists that have not reached their end, oldest first."""
-        self.failed: deque[Iteration[Any]] = deque()
+        self.failed: list[Iteration[Any]] = []
         """The loops over the consumer that an exception has ended. They append without the lock."""
-        self._spared: list[Iteration[Any]] = []
-        """The failed loops whose records a commit has spared since."""
         self.blocked_by = ""
         """The name of the exception that has kept the last `commit()` from finishing anything."""
         self.has_new_list = False
@@ -88,10 +85,7 @@ class Unprocessed:
             if is_interrupted:
                 core.uncommitted.update(map(_partition_of, rest))
         if is_explained:
-            while self.failed:
-                self._spared.append(self.failed[0])
-                self.failed.popleft()  # afterwards, so that Ctrl-C cannot lose the loop
-            failed = list(filter(None, map(self._open_record_of, self._spared)))
+            failed = [record for _, record in self._open_failures()]
             core.uncommitted.update(map(_partition_of, failed))
             return spared + failed
         if in_use := self._partitions_in_use():
@@ -99,29 +93,16 @@ class Unprocessed:
             self.blocked_by = type(error).__name__
         return None
 
-    def _open_record_of(self, loop: Iteration[Any]) -> Record | None:
-        """Return the record at which a loop has failed, unless that has been answered."""
-        record = loop.last_record
-        is_open = record is not None and self._core.in_flight.is_open_outside_batch(record)
-        return record if is_open else None
-
-    def _give_back_spared(self, runner: object, now_ms: int) -> None:
-        while self.failed and self._open_record_of(self.failed[0]) is None:
-            self.failed.popleft()  # a program that never commits must not collect them
-        for loop in self._spared.copy():
-            record = self._open_record_of(loop)
-            if record is None or loop.is_abandoned_for(runner):
-                if record is not None:
-                    self._give_back_failed(record, now_ms)
-                self._spared.remove(loop)
-
-    def _give_back_failed(self, record: Record, now_ms: int) -> None:
-        core = self._core
-        block = core.in_flight.block_of(record)
-        if record.attempt > 1 or (block is not None and block.is_behind):
-            core.fail(record, NACK, -1, LOOP_EXITED, now_ms)
-        else:
-            core.deliver_again(core.in_flight.take_back([record]), self._prefetched)
+    def _open_failures(self) -> list[tuple[Iteration[Any], Record]]:
+        """Return the failed loops with their records, and forget those that have been answered."""
+        found = []
+        for loop in self.failed.copy():
+            record = loop.last_record
+            if record is not None and self._core.in_flight.is_open_outside_batch(record):
+                found.append((loop, record))
+            else:
+                self.failed.remove(loop)
+        return found
 
     def unreached_repeats(self) -> dict[TopicPartition, set[int]]:
         """Return the offsets that an explicit commit must not finish.
@@ -152,10 +133,12 @@ class Unprocessed:
         core = self._core
         if (error := self.take_error()) is not None:
             self.failed.clear()
-            self._spared.clear()
             core.deliver_again(core.in_flight.take_back_seen(), self._prefetched)
             raise error
-        self._give_back_spared(runner, now_ms)
+        for failed, record in self._open_failures():
+            if failed.is_abandoned_for(runner):
+                self.failed.remove(failed)
+                self._give_back([record], now_ms, _FAILED_HINT)
         in_flight = core.in_flight
         is_paired = False
         for loop in list(self.loops):
@@ -170,7 +153,7 @@ class Unprocessed:
             elif is_own or self._acks_after:
                 self.loops.pop(loop, None)
                 is_paired |= loop.poll_batch.was_passed and len(rest) == 1
-                self._give_back(rest, now_ms)
+                self._give_back(rest, now_ms, _LOOP_HINT)
         if is_paired and self._was_paired:
             raise InvalidArgument(
                 "a second loop over the list from poll() keeps stopping at the last record, which "
@@ -181,25 +164,25 @@ class Unprocessed:
             self._was_paired = is_paired
             self.has_new_list = False
 
-    def _give_back(self, rest: list[Record], now_ms: int) -> None:
+    def _give_back(self, rest: list[Record], now_ms: int, hint: str) -> None:
         core = self._core
         current = rest[0]
         partition = _partition_of(current)
         if not self._stopped_at:
-            text = "%s: a loop stopped at offset %d, so the rest of its list is delivered again; %s"
-            log.warning(text, partition, current.offset, _LOOP_HINT)
+            text = "%s: a loop stopped at offset %d, so what it has left is delivered again; %s"
+            log.warning(text, partition, current.offset, hint)
         is_repeated = self._stopped_at.get(partition) == current.offset
         self._stopped_at[partition] = current.offset
         others = rest[1:] if is_repeated else rest
         core.deliver_again(core.in_flight.take_back(others), self._prefetched)
         if is_repeated:
-            core.fail(current, NACK, -1, LOOP_EXITED, now_ms)
+            delay_ms = left_loop_delay_ms(core.member.group_settings)
+            core.fail(current, NACK, delay_ms, LOOP_EXITED, now_ms)
 
     @property
     def needs_review(self) -> bool:
         """Whether `give_back` has anything to do. This needs no lock."""
-        has_failed_loops = self.failed or self._spared
-        return bool(self.loops or has_failed_loops or self.blocked_by or self._was_paired)
+        return bool(self.loops or self.failed or self.blocked_by or self._was_paired)
 
     def _partitions_in_use(self) -> set[TopicPartition]:
         return {name for name, one in self._core.partitions.items() if one.is_in_use}

@@ -25,6 +25,7 @@ SLOW_FACTORS = (10, 80, 480)
 """The delays of slow retries, as multiples of `retry_backoff_ms`. The last one repeats."""
 RESET_RETRY_PARTS = 5
 """The retry after a record's first outage error waits for one such part of `retry_backoff_ms`."""
+LEFT_LOOP_FACTOR = 60
 SHORT_RUN = 10
 """Up to so many dead letters in a row are likely to be bad records."""
 FUTILE_RECORDS = 3
@@ -91,6 +92,15 @@ def reset_delay_ms(settings: GroupSettings) -> int:
 def last_chance_ms(settings: GroupSettings) -> int:
     """Return the delay before a last attempt is repeated: that of the first slow retry."""
     return growing_delay_ms(SLOW_FACTORS[0] * (settings.retry_backoff_ms or 0), settings)
+
+
+def left_loop_delay_ms(settings: GroupSettings) -> int:
+    """Return the delay of a record at which a loop has stopped twice.
+
+    The exception is unknown. If it was an outage, quick retries would use up the attempts of every
+    record in seconds. If the record is bad, its key waits for about as long as after ack timeouts.
+    """
+    return growing_delay_ms(LEFT_LOOP_FACTOR * (settings.retry_backoff_ms or 0), settings)
 
 
 def stopped_delay_ms(attempt: int, max_attempts: int) -> int:

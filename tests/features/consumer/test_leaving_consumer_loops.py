@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer, InvalidArgument, Record
+from ringlog.client import Admin, AsyncConsumer, Consumer, InvalidArgument, Record
 from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
@@ -297,39 +297,41 @@ def test_commit_spares_a_record_whose_inner_loop_has_raised(tmp_path: Path) -> N
         assert (consumer.commit(), consumer.committed(TOPIC, 0)) == ([(TOPIC, 0)], 1)
 
 
-def test_a_loop_that_restarts_in_an_outage_uses_no_attempt_before_the_ack_timeout(
-    tmp_path: Path,
+@pytest.mark.parametrize("polls", [False, True])
+def test_a_loop_that_restarts_in_an_outage_waits_long_for_each_retry(
+    tmp_path: Path, *, polls: bool
 ) -> None:
     calls = []
-    with broker_with_topic(tmp_path, records=20) as address, member(address) as consumer:
-        while len(calls) < 20:
-            with contextlib.suppress(ConnectionError):
-                for record in consumer:
-                    calls.append((record.offset, record.attempt))
-                    raise ConnectionError
-        assert consumer.metrics().records_nacked == 0
-    assert calls == [(offset, 1) for offset in range(20)]
+    with broker_with_topic(tmp_path, records=5) as address, Admin(address) as admin:
+        with Consumer(TOPIC, bootstrap_servers=address, group_id=GROUP) as consumer:
+            while len(calls) < 10:
+                with contextlib.suppress(ConnectionError):
+                    for record in consumer.poll(1) if polls else consumer:
+                        calls.append((record.offset, record.attempt))
+                        raise ConnectionError
+            assert not consumer.poll(2), "a quick retry would have come by now"
+        assert not admin.list_dead_letters(TOPIC, GROUP)
+    assert calls == [(offset, 1) for offset in range(5) for _ in range(2)]
 
 
-def test_bad_records_that_end_loops_between_commits_become_dead_letters(tmp_path: Path) -> None:
-    def work(consumer: Consumer) -> bool:
-        with BatchProducer(address) as producer:
-            producer.send(TOPIC, b"")
-        with contextlib.suppress(LookupError):
-            for record in consumer:
-                if record.offset < 2:
-                    raise LookupError
-                break
-            consumer.commit()
-        return len(admin.list_dead_letters(TOPIC, GROUP)) == 2
-
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_a_loop_that_restarts_without_a_commit_keeps_the_order(
+    tmp_path: Path, *, is_explicit: bool
+) -> None:
+    calls = []
     with (
-        broker_with_topic(tmp_path, records=2) as address,
-        member(address, ack_policy="commit", max_attempts=2, retry_backoff_ms=1) as consumer,
-        Admin(address) as admin,
+        broker_with_topic(tmp_path, records=3) as address,
+        member(address, ack_policy="commit") as consumer,
     ):
-        until(lambda: work(consumer))
-        assert [one.offset for one in admin.list_dead_letters(TOPIC, GROUP)] in ([0, 1], [1, 0])
+        while 2 not in calls:
+            with contextlib.suppress(LookupError):
+                for record in consumer:
+                    calls.append(record.offset)
+                    if calls == [0, 1]:
+                        raise LookupError
+                    consumer.commit({(TOPIC, 0): record.offset + 1} if is_explicit else None)
+                    break
+    assert calls == [0, 1, 1, 2]
 
 
 def test_commit_acks_the_last_record_of_a_loop_that_did_not_fail(tmp_path: Path) -> None:

@@ -223,6 +223,15 @@ class Conformance:
         patient.negative_acknowledge(receive(patient))
         assert_drained(pubsub, topic, patient)
 
+    def test_only_the_first_answer_to_a_message_counts(self, pubsub, topic):
+        consumer = pubsub.create_consumer(topic, "workers", Job, **FAST_RETRY)
+        send(pubsub, topic, 1)
+        message = receive(consumer)
+        consumer.acknowledge(message)
+        consumer.negative_acknowledge(message)
+        assert_drained(pubsub, topic, consumer)
+        assert not consumer._unacked
+
     def test_unanswered_message_returns_after_the_ack_timeout(self, pubsub, topic):
         consumer = pubsub.create_consumer(topic, "workers", Job, ack_timeout_ms=200, **FAST_RETRY)
         send(pubsub, topic, 1)
