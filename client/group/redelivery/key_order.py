@@ -10,7 +10,7 @@ the head is a record that has not failed, the queue drains in one of two ways:
 - A *window* of such records is read by the range reader. They stay in the queue until they are
   finished, so a further failure costs only that window, and the rest is not read again.
 - When the windows have got far enough to pay for it, the rest of the queue *dissolves*: its records
-  return to first delivery, which is much faster.
+  return to first delivery, which is much faster. While workers retry in place, it does so at once.
 
 Only a batch handler gets a key's due retries together with their head. Guarded by the consumer's
 lock.
@@ -137,9 +137,9 @@ class KeyQueues:
 
     def has_outgrown_windows(self, head: int) -> bool:
         """Return True if the queue with this head should dissolve."""
+        if self.retries_in_place:
+            return True  # even a short one, or new records would keep joining it
         key = self._key_at.get(head)
-        if self.retries_in_place and len(self._queues.get(key, ())) > MIN_WINDOW:
-            return True
         if (progress := self._progress.get(key)) is None or progress.passed < MIN_WINDOW:
             return False
         length = len(self._queues[key])

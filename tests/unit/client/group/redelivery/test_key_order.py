@@ -36,6 +36,18 @@ def test_nothing_waits_until_a_record_of_the_key_fails() -> None:
     assert queues.waiting == 2
 
 
+def test_even_a_short_queue_dissolves_while_workers_retry_in_place() -> None:
+    queues = queues_with(b"a", b"b")
+    queues.fail(0, 1)
+    waits(queues, 2, 3)
+    queues.finish([0, 1])
+    assert not queues.has_outgrown_windows(2)
+    queues.retries_in_place = True
+    assert queues.has_outgrown_windows(2)
+    queues.fail(1, 2)
+    assert not queues.has_outgrown_windows(2), "failures start queues again"
+
+
 def test_each_record_is_released_when_the_previous_one_finishes() -> None:
     queues = queues_with(b"a")
     queues.fail(0, 1)
