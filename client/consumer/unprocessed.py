@@ -31,7 +31,6 @@ from ringlog.client.consumer.iterations import LOOP_EXITED, Iteration, has_ended
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.polled_records import ListLoop
-from ringlog.client.group.failures.delays import left_loop_delay_ms
 from ringlog.client.group.member import GroupCore
 from ringlog.client.protocol.groups import NACK
 from ringlog.client.record import Record
@@ -176,7 +175,8 @@ class Unprocessed:
         others = rest[1:] if is_repeated else rest
         core.deliver_again(core.in_flight.take_back(others), self._prefetched)
         if is_repeated:
-            delay_ms = left_loop_delay_ms(core.member.group_settings)
+            core.collect(now_ms)  # an ack since the last stop ends the row
+            delay_ms = core.failures.policy.on_left_loop(current, core.member.group_settings)
             core.fail(current, NACK, delay_ms, LOOP_EXITED, now_ms)
 
     @property

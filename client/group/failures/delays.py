@@ -25,6 +25,7 @@ SLOW_FACTORS = (10, 80, 480)
 """The delays of slow retries, as multiples of `retry_backoff_ms`. The last one repeats."""
 RESET_RETRY_PARTS = 5
 """The retry after a record's first outage error waits for one such part of `retry_backoff_ms`."""
+LEFT_LOOP_ROW = 3
 LEFT_LOOP_FACTOR = 60
 SHORT_RUN = 10
 """Up to so many dead letters in a row are likely to be bad records."""
@@ -94,12 +95,14 @@ def last_chance_ms(settings: GroupSettings) -> int:
     return growing_delay_ms(SLOW_FACTORS[0] * (settings.retry_backoff_ms or 0), settings)
 
 
-def left_loop_delay_ms(settings: GroupSettings) -> int:
-    """Return the delay of a record at which a loop has stopped twice.
+def left_loop_delay_ms(row: int, settings: GroupSettings) -> int:
+    """Return the delay of a record at which a loop has stopped twice, as at `row` in a row.
 
-    The exception is unknown. If it was an outage, quick retries would use up the attempts of every
-    record in seconds. If the record is bad, its key waits for about as long as after ack timeouts.
+    The exception is unknown. In an outage, quick retries would use up the attempts of every record
+    in seconds. For scattered bad records, slow ones would hold up a key for minutes each.
     """
+    if row < LEFT_LOOP_ROW:
+        return GROUP_BACKOFF
     return growing_delay_ms(LEFT_LOOP_FACTOR * (settings.retry_backoff_ms or 0), settings)
 
 

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, Consumer, InvalidArgument, Record
+from ringlog.client.group.failures.delays import left_loop_delay_ms
+from ringlog.client.group.failures.failed_call import GROUP_BACKOFF
 from tests.fixtures.consumer_group import (
     GROUP,
     TIMEOUT_S,
@@ -304,14 +306,36 @@ def test_a_loop_that_restarts_in_an_outage_waits_long_for_each_retry(
     calls = []
     with broker_with_topic(tmp_path, records=5) as address, Admin(address) as admin:
         with Consumer(TOPIC, bootstrap_servers=address, group_id=GROUP) as consumer:
-            while len(calls) < 10:
+            while len(calls) < 14:
                 with contextlib.suppress(ConnectionError):
                     for record in consumer.poll(1) if polls else consumer:
                         calls.append((record.offset, record.attempt))
                         raise ConnectionError
             assert not consumer.poll(2), "a quick retry would have come by now"
+            settings = consumer._group.core.member.group_settings
         assert not admin.list_dead_letters(TOPIC, GROUP)
-    assert calls == [(offset, 1) for offset in range(5) for _ in range(2)]
+    assert set(calls) == {(0, 2), (1, 2), *((offset, 1) for offset in range(5))}
+    assert left_loop_delay_ms(3, settings) == 30_000
+
+
+def test_scattered_bad_records_that_end_loops_get_the_quick_retries(tmp_path: Path) -> None:
+    delays_ms = []
+    done = []
+    with (
+        broker_with_topic(tmp_path, records=9) as address,
+        member(address, max_attempts=2, retry_order="block") as consumer,
+    ):
+        fail = consumer._group.core.fail
+        consumer._group.core.fail = lambda *given: (delays_ms.append(given[2]), fail(*given))
+        while 8 not in done:
+            with contextlib.suppress(LookupError):
+                for record in consumer:
+                    if record.offset % 2:
+                        raise LookupError
+                    done.append(record.offset)
+                    consumer.ack(record)
+                    break
+    assert (done, delays_ms) == ([0, 2, 4, 6, 8], [GROUP_BACKOFF] * 8)
 
 
 @pytest.mark.parametrize("is_explicit", [False, True])
