@@ -7,7 +7,7 @@ import pytest
 
 from tests.fixtures.paths import ROOT
 from tests.fixtures.postgres import query
-from tests.fixtures.processes import ringlog
+from tests.fixtures.processes import environment, ringlog
 from tests.repo.manual.test_examples import follow
 
 pytestmark = pytest.mark.cluster
@@ -27,7 +27,8 @@ def test_guide_counts_each_line_once(postgres, tmp_path):
 def test_benchmark_has_its_rows(postgres, tmp_path):
     url = postgres.new_database().replace("postgresql:", "postgresql+psycopg:")
     options = ["--records=10", "--runs=1", "--warm-up=0", "--json", f"--data-dir={tmp_path}"]
-    done = ringlog("bench", "pipeline", *options, f"--database-url={url}")
+    without_kafka = environment(XDG_CACHE_HOME=str(tmp_path / "empty cache"))
+    done = ringlog("bench", "pipeline", *options, f"--database-url={url}", shell=without_kafka)
     assert done.returncode == 0, done.stderr
     assert [one["sides"][0]["name"] for one in json.loads(done.stdout)["rates"].values()] == [
         "output",
