@@ -5,6 +5,7 @@ import gc
 import re
 import threading
 import time
+import uuid
 from contextlib import ExitStack
 
 import pytest
@@ -142,7 +143,7 @@ def test_member_whose_polling_thread_died_does_not_block_the_group(address: str)
 
 
 def test_member_whose_polling_task_ended_does_not_block_the_group(address: str) -> None:
-    topic = make_topic(address, "ended-task", records=3)
+    topic = make_topic(address, f"ended-task-{uuid.uuid4().hex}", records=3)
     settings = {"group_id": topic, "ack_timeout_ms": 500, "max_processing_ms": 1_000}
 
     async def take_one(consumer: AsyncConsumer) -> bytes:
@@ -167,7 +168,7 @@ def test_member_whose_polling_task_ended_does_not_block_the_group(address: str) 
 
 
 def test_member_that_polls_in_short_tasks_stays_beyond_the_ack_timeout(address: str) -> None:
-    topic = make_topic(address, "short-tasks", records=1)
+    topic = make_topic(address, f"short-tasks-{uuid.uuid4().hex}", records=1)
 
     async def main() -> None:
         settings = {"group_id": topic, "ack_timeout_ms": 300}
