@@ -96,7 +96,7 @@ def last_chance_ms(settings: GroupSettings) -> int:
 
 
 def left_loop_delay_ms(row: int, settings: GroupSettings) -> int:
-    """Return the delay of a record at which a loop has stopped twice, as at `row` in a row.
+    """Return the delay after a second stop. `row` counts such records since the last success.
 
     The exception is unknown. In an outage, quick retries would use up the attempts of every record
     in seconds. For scattered bad records, slow ones would hold up a key for minutes each.
