@@ -1,6 +1,6 @@
 """The applications of the year test. Each job checks its own result.
 
-Settings have their defaults, except in the topics that must keep their records for over a week.
+Settings have their defaults, except for the retention of some topics.
 """
 
 from contextlib import ExitStack, closing, suppress
@@ -66,7 +66,8 @@ class Shop(ExitStack):
     def open(self):
         servers, keep = self.servers, self.enter_context
         admin = self.admin = keep(Admin(servers))
-        admin.create_topic("orders", 2)
+        # A hard limit, because the default retention would wait for the throwaway groups.
+        admin.create_topic("orders", 2, config={"retention.ms": 7 * DAY_MS})
         admin.create_topic("invoices", config={"retention.ms": INVOICE_DAYS * DAY_MS})
         admin.create_topic("prices", config={"cleanup.policy": "compact"})
         admin.create_topic("reminders")

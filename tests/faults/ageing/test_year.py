@@ -30,6 +30,8 @@ DAILY_GROWTH = {
     "bytes of statements": REPLICAS * 15,
     "files of statements": REPLICAS * SEGMENT_FILES / 28,
     "descriptors": REPLICAS * 2 / 7,  # of those segments, up to `max_open_files`
+    # The log's samples of arrival times would take 38 bytes a day if they were not thinned.
+    "bytes of prices": REPLICAS * 10,
     # The throwaway groups' offsets, in two snapshots.
     "bytes of __groups": REPLICAS * 2 * 200,
 }
