@@ -1,5 +1,6 @@
 """The Pulsar, RabbitMQ and Kafka backends against real servers. Run with `tools/test peers`."""
 
+import gc
 import json
 import signal
 import subprocess
@@ -213,6 +214,12 @@ class TestKafka(OutsideConformance):
     lacks = frozenset({"selective_ack"})
 
     server = servers.class_fixture(servers.kafka)
+
+    @pytest.fixture(autouse=True)
+    def _collect_sockets(self):
+        """Those sockets are in reference cycles, so they would warn during an unrelated test."""
+        yield
+        gc.collect()
 
     @pytest.fixture
     def admin(self, server):
