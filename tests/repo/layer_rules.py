@@ -204,6 +204,10 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "_thread queue threading time",
         "locks and waits that are safe in signal handlers",
     ),
+    "client/runtime/missed_signals.py": (
+        "signal socket threading",
+        "a thread that learns of each signal",
+    ),
     "client/consumer/poll_liveness.py": (
         "threading",
         "checks whether the polling thread is still alive",

@@ -53,6 +53,57 @@ def test_a_child_that_hangs_in_c_code_is_still_terminated(broker):
     assert run_program(BEGIN + HUNG, broker.address).returncode == 0
 
 
+MISSED = """
+import signal, socket, threading
+def wait():
+    socket.setdefaulttimeout(0.01)
+    load(0)
+    # On another thread, the signal does not interrupt the wait. Nor does one just before it.
+    threading.Timer(0.3, signal.raise_signal, [signal.SIGTERM]).start()
+    context.Semaphore(0).acquire()
+child = context.Process(target=wait, daemon=True)
+child.start()
+child.join(20)
+child.kill()
+print(signal.Signals(-child.exitcode).name)
+"""
+
+
+def test_a_waiting_child_that_misses_the_signal_delivers_and_ends(broker):
+    make_topic(broker.address, "t")
+    ended = run_program(BEGIN + MISSED, broker.address)
+    assert (ended.stdout, ended.stderr) == ("SIGTERM\n", "")
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        assert len(list(consumer.replay("t"))) == 100
+
+
+WAKE_UP_SOCKET = """
+import asyncio, os, signal
+async def serve():
+    arrived = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, arrived.set)
+    load(0)
+    signal.raise_signal(signal.SIGUSR1)
+    await asyncio.wait_for(arrived.wait(), 20)
+def fork():
+    load(0)
+    if not os.fork():
+        os._exit(signal.set_wakeup_fd(-1) != -1)
+    assert os.wait()[1] == 0
+for target in (lambda: asyncio.run(serve()), fork):
+    child = context.Process(target=target, daemon=True)
+    child.start()
+    child.join()
+    print(child.exitcode)
+"""
+
+
+def test_the_watch_for_a_missed_signal_disturbs_no_event_loop_and_no_fork(broker):
+    make_topic(broker.address, "t")
+    ended = run_program(BEGIN + WAKE_UP_SOCKET, broker.address)
+    assert ended.stdout == "0\n0\n", ended.stderr
+
+
 LOADER = """
 import multiprocessing, os, sys
 from ringlog.client import BatchProducer
