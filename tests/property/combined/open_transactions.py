@@ -113,16 +113,30 @@ def _check(run):
         checks.check_read(log, found, f"a Kafka client of partition {number}")
     checks.check_scheduled(system, run.model)
 
-    def lag_reaches_the_end():
-        groups = run.groups & {one.group_id for one in system.admin.list_groups()}
-        return all(
-            max(row.committed, row.log_start) + row.lag == run.model.logs[row.partition].end
-            for group in groups
-            for row in system.admin.describe_group(group).partitions
-            if row.topic == TOPIC
-        )
+    until(lambda: not _wrong_lags(run), lambda: f"the lag, which is wrong in {_wrong_lags(run)}")
 
-    until(lag_reaches_the_end, "the lag")
+
+def _wrong_lags(run):
+    admin = run.system.admin
+    groups = run.groups & {one.group_id for one in admin.list_groups()}
+    return [
+        (group, row)
+        for group in groups
+        for row in admin.describe_group(group).partitions
+        if row.topic == TOPIC and not _is_lag_right(run, group, row)
+    ]
+
+
+def _is_lag_right(run, group, row):
+    """An exact lag counts the group's records, and any other lag is an upper bound."""
+    log = run.model.logs[row.partition]
+    start = max(row.committed, row.log_start)
+    due = {at for at, one in log.written.items() if at >= start and one.only_for in (None, group)}
+    # The model leaves out a record that will be aborted, but it counts until then.
+    undecided = row.partition == run.open.partition and not run.open.commits
+    if row.is_lag_exact:
+        return row.lag == len(due) + undecided
+    return len(due & log.required()) + undecided <= row.lag <= log.end - start
 
 
 def _compact(run):
