@@ -117,12 +117,15 @@ def view_of(site, model):
                 for one in checks.read_letters(site, group)
             ]
     for group in (admin.describe_group(one.group_id) for one in admin.list_groups()):
-        rows = [one for one in group.partitions if one.committed > 0 or one.unsettled]
-        if rows:  # a group belongs to the pair once it has progress in a mirrored topic
+        # Retries are not copied. At the standby, their records are simply not delivered yet.
+        progress = {
+            (one.topic, one.partition): (one.committed, one.unsettled - one.retrying)
+            for one in group.partitions
+            if one.committed > 0 or one.unsettled > one.retrying
+        }
+        if progress:  # a group belongs to the pair once it has progress in a mirrored topic
             view["group settings", group.group_id] = group.settings
-            view["progress", group.group_id] = {
-                (one.topic, one.partition): (one.committed, one.unsettled) for one in rows
-            }
+            view["progress", group.group_id] = progress
     return view
 
 

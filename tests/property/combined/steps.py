@@ -9,6 +9,7 @@ from copy import copy
 from dataclasses import dataclass, field
 from random import Random
 
+from ringlog.client.errors import UnknownGroup
 from tests.fixtures.waiting import until
 from tests.property.combined import checks
 from tests.property.combined.model import GROUPS, Content, Letter, Model
@@ -287,7 +288,14 @@ def redrive(run):
     if group not in waiting:
         consume(run, group, share=1)
     run.note(group, f"only for {only_for}")
-    result = system.admin.redrive(TOPIC, group, only_this_group=bool(only_for))
+    is_for_nobody = only_for and group not in run.groups  # the group was deleted
+    try:
+        result = system.admin.redrive(TOPIC, group, only_this_group=bool(only_for))
+        assert not (is_for_nobody and result.redriven), result
+    except UnknownGroup:
+        assert is_for_nobody
+        only_for = None
+        result = system.admin.redrive(TOPIC, group, only_this_group=False)
     letters = checks.read_letters(system, group)
     sent = {(one.partition, one.record.offset) for one in letters if one.redriven}
     outcomes = []
