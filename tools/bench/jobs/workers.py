@@ -1,7 +1,8 @@
 """`ringlog bench workers`: the CPU time that `ringlog worker` takes for each kind of function.
 
 A run is a whole process that reads six partitions of JSON orders to their end, in a new group. A
-figure is the least CPU time of the runs, less that of the same command on an empty topic.
+figure is the least CPU time of the runs, less that of the same command on an empty topic. Imports
+are left out of both, because their time varies by more than a quick function's records take.
 """
 
 import dataclasses
@@ -11,6 +12,7 @@ import subprocess
 import sys
 import uuid
 from pathlib import Path
+from typing import NamedTuple
 
 from ringlog.client import Admin, BatchProducer, RinglogError
 from ringlog.tools.bench.cluster_processes import running_broker
@@ -34,11 +36,24 @@ WORKERS = {
 }
 """The function and the options of each row."""
 
+_PROGRAM = f"""
+import sys, time
+import ringlog.tools.cli.worker.command, {worker_functions.__name__}
+from ringlog.tools.cli import main
+print(time.process_time(), flush=True)
+sys.exit(main())
+"""
+
+
+class _Cpu(NamedTuple):
+    whole_s: float
+    after_imports_s: float
+
 
 def measure(folder: Path | None, *, records: int, runs: int) -> Grid:
     """Return the worker's CPU time for a record, with a row for each of `WORKERS`."""
     rng = random.Random(0)  # noqa: S311 not for cryptography
-    times_s: dict[str, list[tuple[float, float]]] = {name: [] for name in WORKERS}
+    times_s: dict[str, list[tuple[_Cpu, _Cpu]]] = {name: [] for name in WORKERS}
     with (
         working_directory(folder, (1 + 4 * runs) * records * RECORD_BYTES) as workdir,
         running_broker(workdir) as address,
@@ -50,11 +65,13 @@ def measure(folder: Path | None, *, records: int, runs: int) -> Grid:
                 order = random_order(rng, number)
                 producer.send(_FULL, dataclasses.asdict(order), order.customer)
         for _, name in in_turns("workers", list(WORKERS), runs, warm_up=False):
-            times_s[name].append((_cpu_s(address, name, _FULL), _cpu_s(address, name, _EMPTY)))
+            times_s[name].append((_run(address, name, _FULL), _run(address, name, _EMPTY)))
     rows = {}
     for name, pairs in times_s.items():
-        full_s, empty_s = map(min, zip(*pairs, strict=True))
-        rows[name] = {"cpu_us": (full_s - empty_s) * 1e6 / records, "start_ms": empty_s * 1e3}
+        full_s = min(full.after_imports_s for full, _ in pairs)
+        empty_s = min(empty.after_imports_s for _, empty in pairs)
+        start_s = min(empty.whole_s for _, empty in pairs)
+        rows[name] = {"cpu_us": (full_s - empty_s) * 1e6 / records, "start_ms": start_s * 1e3}
     columns = {"cpu_us": "µs for a record", "start_ms": "ms to start and stop"}
     return Grid(f"A worker's CPU time on {records:,} JSON orders", columns, rows)
 
@@ -65,10 +82,10 @@ def worker_environment(address: str) -> dict[str, str]:
     return {**environment, "RINGLOG_BOOTSTRAP_SERVERS": address}
 
 
-def _cpu_s(address: str, name: str, topic: str) -> float:
+def _run(address: str, name: str, topic: str) -> _Cpu:
     """Run one worker to the end of a topic, and return its CPU time."""
     function, *options = WORKERS[name].split()
-    command = [sys.executable, "-m", "ringlog", "worker", f"{worker_functions.__name__}:{function}"]
+    command = [sys.executable, "-c", _PROGRAM, "worker", f"{worker_functions.__name__}:{function}"]
     command += ["--topic", topic, "--group", uuid.uuid4().hex, "--until-end", *options]
     environment = worker_environment(address)
     before = os.times()
@@ -77,4 +94,5 @@ def _cpu_s(address: str, name: str, topic: str) -> float:
     if done.returncode:
         raise RinglogError(f"the worker for {name} has failed: {done.stderr[-500:]}")
     user_s = after.children_user - before.children_user
-    return user_s + after.children_system - before.children_system
+    whole_s = user_s + after.children_system - before.children_system
+    return _Cpu(whole_s, whole_s - float(done.stdout.splitlines()[0]))
