@@ -131,12 +131,12 @@ def _is_lag_right(run, group, row):
     """An exact lag counts the group's records, and any other lag is an upper bound."""
     log = run.model.logs[row.partition]
     start = max(row.committed, row.log_start)
-    due = {at for at, one in log.written.items() if at >= start and one.only_for in (None, group)}
+    due = {at for at, one in log.entries.items() if at >= start and one.only_for in (None, group)}
     # The model leaves out a record that will be aborted, but it counts until then.
     undecided = row.partition == run.open.partition and not run.open.commits
-    if row.is_lag_exact:
-        return row.lag == len(due) + undecided
-    return len(due & log.required()) + undecided <= row.lag <= log.end - start
+    least = len(due & log.required()) + undecided  # less than `due` only with compaction
+    most = len(due) + undecided if row.is_lag_exact else log.end - start
+    return least <= row.lag <= most
 
 
 def _compact(run):
