@@ -14,6 +14,7 @@ from msgspec import structs
 
 from ringlog.client.errors import (
     InvalidArgument,
+    InvalidPartitions,
     MirrorConflict,
     RinglogError,
     StaleTopic,
@@ -206,7 +207,8 @@ def sync_topics(
             routes += [Route(topic, copy, ours.origin)] if copy and theirs else []
     changes += _deletions(here, there, held)
     for name, error in (source.change_topics(marks) | target.change_topics(changes)).items():
-        if not isinstance(error, MirrorConflict | TopicExists):  # a second mirror was faster
+        # With these errors, a second mirror was faster. The next survey shows its change.
+        if not isinstance(error, MirrorConflict | TopicExists | InvalidPartitions):
             problems[name] = f"topic {name!r} cannot be mirrored: {error}"
     for copy in emptied:
         log.warning("the in-memory copy of topic %r was lost in a restart; copying anew", copy.name)

@@ -93,6 +93,18 @@ def test_two_mirrors_and_restarts_leave_no_gap_or_duplicate(pair):
     assert second.records("orders") == first.records("orders")
 
 
+def test_partitions_that_a_second_mirror_has_just_added_are_no_problem(pair):
+    first, second = pair.first, pair.second
+    make_topic(first.address, "orders", 10, 1)
+    with pair.mirror():
+        pair.wait_for_copy("orders")
+    first.admin.add_partitions("orders", 2)
+    here, there = first.client.survey(), second.client.survey()
+    for _mirror in range(2):
+        assert not sync_topics(first.client, second.client, here, there).problems
+    assert len(second.admin.describe_topic("orders").partitions) == 2
+
+
 @pytest.mark.parametrize("mirrors", [1, 2])
 @pytest.mark.parametrize("most_batches", [4_000, 4])
 def test_a_backlog_of_many_fetches_is_copied_whole(pair, monkeypatch, mirrors, most_batches):
