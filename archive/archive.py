@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import groupby, islice
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ringlog.archive import formats
 from ringlog.archive.formats import Checkpoint, Span
@@ -37,7 +37,6 @@ WITNESSES = 4
 """The most objects of each kind that are tried to see whether the store works."""
 MAX_CAUSE = 300
 
-T = TypeVar("T")
 
 _PACK = re.compile(
     r"(?P<span>(?P<number>\d+)-(?:page)?[0-9a-f]+)-(?P<index>\d+)(?P<unfinished>\..*)?"
@@ -122,7 +121,7 @@ class Archive:
         self._store = store
 
     @classmethod
-    def all_in(cls, store: ObjectStore) -> list["Archive"]:
+    def all_in(cls, store: ObjectStore) -> list[Archive]:
         """Return the backups in a store, including any without a checkpoint."""
         with _trying_to("list the backups"):
             found = [cls(store, name) for name in sorted(store.folders()) if name != "lost+found"]
@@ -380,7 +379,7 @@ class Archive:
                 data += piece
         return bytes(data)
 
-    def _with_retries(self, key: str, read: Callable[[str], T]) -> T:
+    def _with_retries[T](self, key: str, read: Callable[[str], T]) -> T:
         """Call `read`. Raises Unreadable if it keeps failing between reads that succeed."""
         failures = 0
         while True:

@@ -57,7 +57,7 @@ class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The lowest timestamp of its records."""
     last_ms: int
 
-    def followed_by(self, later: "Share") -> "Share":
+    def followed_by(self, later: Share) -> Share:
         """Return the total of this share and a later one."""
         return Share(
             begin=self.begin,
@@ -221,7 +221,7 @@ class TopicBackup(msgspec.Struct, frozen=True):
         """Whether this is only the partial result of a restore into the backed-up cluster."""
         return is_being_restored(self.config)
 
-    def with_history_so_far(self) -> "TopicBackup":
+    def with_history_so_far(self) -> TopicBackup:
         """Make an unfinished history the copy to restore, unless that would restore less.
 
         Leaders delete segments that such a history has, so it can be their only copy.

@@ -54,7 +54,7 @@ class HistoryReader:
         self.pages = PageCache()
         self._catalogues: dict[tuple[bytes, int], tuple[str, Copy]] = {}
 
-    def open(self, topic_uuid: bytes, record: HistoryRecord, partition: int) -> "PartitionHistory":
+    def open(self, topic_uuid: bytes, record: HistoryRecord, partition: int) -> PartitionHistory:
         """Return a partition's history as the catalogue that the registry names lists it."""
         checksum, copy = self._catalogues.get((topic_uuid, record.id), ("", None))
         if copy is None or (copy.catalogue, checksum) != (record.catalogue, record.checksum):

@@ -56,7 +56,7 @@ class _Registry:
                     if entry.change.schema is not None:
                         self.schemas[entry.change.id] = entry.change.schema
 
-    def differences(self, target: "_Registry") -> dict[int, str]:
+    def differences(self, target: _Registry) -> dict[int, str]:
         """Say what is wrong with each id on the target. References come before their users."""
         found = {}
         for number, ours in self.schemas.items():

@@ -13,7 +13,7 @@ MAX_DELAY_MS = 7 * 86_400_000
 class RetryLater(Exception):
     """Raise this in a handler of `run` or `ringlog worker` to retry the record.
 
-    It uses up one attempt, so at the last one the record is dead-lettered. It never starts a pause.
+    It uses up one attempt, so at the last one the record is dead-lettered.
     """
 
     def __init__(self, reason: str = "", *, delay_ms: float | None = None) -> None:

@@ -14,7 +14,7 @@ import copy
 import enum
 import functools
 from collections.abc import Sequence
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -114,10 +114,7 @@ class RinglogError(Exception):
         self.hint = hint
 
 
-_E = TypeVar("_E", bound=RinglogError)
-
-
-def own_copy(error: _E) -> _E:
+def own_copy[E: RinglogError](error: E) -> E:
     """Return a copy of `error` to raise to one of several callers.
 
     Callers must not share an instance, because its traceback keeps their local variables alive.
@@ -127,7 +124,7 @@ def own_copy(error: _E) -> _E:
     return own
 
 
-def reworded(error: _E, *, about: str = "", hint: str | None = None) -> _E:
+def reworded[E: RinglogError](error: E, *, about: str = "", hint: str | None = None) -> E:
     """Return a copy of `error` with `about` prefixed to its cause, or with another hint."""
     own = own_copy(error)
     cause = f"{about}: {error.cause}" if about else error.cause
@@ -440,6 +437,13 @@ class UnusableSetUp(InvalidArgument):
 
     It uses none of the record's attempts.
     """
+
+
+class RepeatedOutputs(InvalidArgument):
+    """A reset would make a group read both a rewound stage's old outputs and their repeats."""
+
+    offsets: dict[int, int]
+    """The offsets that leave out the old outputs."""
 
 
 class RecordTooLarge(ClientError, ValueError):

@@ -97,7 +97,9 @@ class GroupMember(msgspec.Struct, frozen=True):
     idle_ms: int
     """The time since the member's last heartbeat."""
     is_paused: bool = False
-    """Whether it has paused because every call of its handler fails."""
+    """Whether it has slowed down because every call of its handler fails."""
+    release: str = ""
+    """The consumer's `release` setting."""
 
 
 class GroupProgress(msgspec.Struct, frozen=True):
@@ -236,6 +238,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """
     pause: GroupPause | None = None
     """Set while an operator has paused the group."""
+    busy: str = ""
+    """What a pause still waits for, such as a running call. Empty once the group is quiet."""
 
     @property
     def lag(self) -> int:
@@ -264,11 +268,12 @@ class GroupInfo(msgspec.Struct, frozen=True):
     def of(cls, found: DescribeGroupResponse) -> Self:
         """Convert from the wire message."""
         settings = found.settings
+        names = [name for name in settings.__struct_fields__ if name != "rate" or settings.rate]
         default_reset = "latest" if settings.group_mode == "shared" else ""
         return cls(
             found.group_id,
             found.state,
-            {name: getattr(settings, name) for name in settings.__struct_fields__},
+            {name: getattr(settings, name) for name in names},
             tuple(
                 GroupMember(
                     row.member_id,
@@ -281,6 +286,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
                     ),
                     row.idle_ms,
                     row.is_paused,
+                    row.release,
                 )
                 for row in found.members
             ),
@@ -292,6 +298,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
             share_auto_offset_reset="earliest" if found.share_from_start else default_reset,
             catch_up_seconds=found.catch_up_ms / 1000 if found.catch_up_ms >= 0 else -1,
             pause=GroupPause(*found.pause) if found.pause else None,
+            busy=found.busy,
         )
 
 
@@ -322,6 +329,8 @@ class ResetPreview(msgspec.Struct, frozen=True):
 
     The group's own output topics come first, and those of later stages follow.
     """
+    busy: str = ""
+    """Without `wait`, what a pause still waits for. The counts can then change."""
 
     @property
     def offsets(self) -> dict[int, int]:

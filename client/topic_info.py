@@ -150,3 +150,20 @@ class TopicInfo(msgspec.Struct, frozen=True):
             found.warnings,
             found.lineage,
         )
+
+
+class AlterPreview(msgspec.Struct, frozen=True):
+    """What new settings would delete of a topic's present records. The counts are upper bounds."""
+
+    config: Mapping[str, str]
+    """The effective value of every setting after the change."""
+    rules: tuple[str, ...]
+    """A sentence for each kind of deletion that would begin or come sooner. Empty if none would."""
+    cuts: Mapping[int, int]
+    """For each partition that can lose records, the offset from which all records would stay."""
+    records: int
+    """The number of records before those offsets."""
+    size_bytes: int
+    """About how many bytes retention would free."""
+    losses: Mapping[str, int]
+    """The unfinished records that each group of the topic would lose, as in `count_losses`."""

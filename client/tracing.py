@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from ringlog import __version__
 from ringlog._extras import install_command
@@ -33,12 +33,11 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from error
 
-H = TypeVar("H", bound=Callable[..., object])
 
 _tracer = trace.get_tracer("ringlog", __version__)
 
 
-def _with_span(method: H) -> H:
+def _with_span[H: Callable[..., object]](method: H) -> H:
     """Wrap a method that sends one record. Its span lasts until the record is stored or fails."""
 
     def send(
@@ -211,7 +210,7 @@ def _span_for(arguments: Sequence[object]) -> AbstractContextManager[object]:
     return nullcontext()
 
 
-def traced(handler: H) -> H:
+def traced[H: Callable[..., object]](handler: H) -> H:
     """Wrap a handler, blocking or async, so that each call is in a span.
 
     It may be a handler for `run` or `run_batches`, or any function for `ringlog worker`. For a

@@ -177,13 +177,13 @@ groups:
   # A Kafka client's group id can be any text, so the commands below quote it for the shell.
   - name: ringlog-groups
     rules:
-      # This fires before a pause reaches the default max_pause_ms of 5 minutes.
+      # This fires before records with an unrecognized error have waited their 5 minutes.
       - alert: RinglogGroupPaused
         expr: max by (job, group) (ringlog_group_paused_members) > 0
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "Consumers of group {{ $labels.group }} have paused because every call of their handler fails"
+          summary: "Consumers of group {{ $labels.group }} have slowed down because their handler keeps failing"
           description: >-
             Run: ringlog group describe -- '{{ reReplaceAll "'" "'\\''" $labels.group }}'
 

@@ -12,7 +12,7 @@ def ship(record: Record) -> None:
     """Returning acks the record. Raising an exception nacks it, and logs a warning."""
     item = record.value["item"]
     if item == "piano" and record.attempt == 1:
-        raise TimeoutError("the carrier did not respond")
+        raise RuntimeError("the carrier has no van for it")
     print(f"shipped the {item} on attempt {record.attempt}")
 
 

@@ -2,7 +2,7 @@
 
 Install the extra `delta`. Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 The program keeps its files in ./pipeline. A second run finds nothing new, and stores nothing twice.
-The first run logs a pause for the outage, and a traceback for each attempt at the bad row.
+The first run logs a warning for the outage, and a traceback for each attempt at the bad row.
 """
 
 import json
@@ -42,7 +42,7 @@ def execute(script: str) -> None:
 
 
 def store(records: list[Record]) -> None:
-    """Store all records or none. An outage pauses the consumer, and a bad row splits the batch."""
+    """Store all records or none. An outage makes the batch wait, and a bad row splits the batch."""
     if outage:
         raise outage.pop()
     with closing(sqlite3.connect(DATABASE)) as database, database:

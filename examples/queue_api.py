@@ -16,7 +16,8 @@ async def work(rank: int) -> int:
     while records := await reader.get(limit=5):
         print(f"worker {rank}, buckets {reader.bucket_ids}: {records}")
         count += len(records)
-    await reader.close()  # saves the offsets
+        await reader.commit()  # saves the offsets
+    await reader.close()
     return count
 
 

@@ -42,12 +42,12 @@ class Configuration(msgspec.Struct, frozen=True):
     """Generation of the newest replica assignment that requested a membership change."""
 
     @classmethod
-    def decode(cls, body: bytes) -> "Configuration":
+    def decode(cls, body: bytes) -> Configuration:
         """Decode a configuration entry's body. Raise WrongDirectory for an unknown format."""
         return cls(*decode_voters(body))
 
     @classmethod
-    def at_base(cls, start: StartState | None) -> "Configuration":
+    def at_base(cls, start: StartState | None) -> Configuration:
         """Return the configuration at the base of a log, or an empty one if there is no log."""
         if start is None:
             return cls()
@@ -62,13 +62,13 @@ class Configuration(msgspec.Struct, frozen=True):
         """The voters, followed by the learners."""
         return self.voters + self.learners
 
-    def with_learner(self, member: str) -> "Configuration":
+    def with_learner(self, member: str) -> Configuration:
         """Return a copy with a new learner. Raise ChangeRefused if it is already a member."""
         if member in self.members:
             raise ChangeRefused(f"{member} is already a member")
         return msgspec.structs.replace(self, learners=tuple(sorted((*self.learners, member))))
 
-    def promoted(self, member: str) -> "Configuration":
+    def promoted(self, member: str) -> Configuration:
         """Return a copy with a learner promoted. Raise ChangeRefused if it is not a learner."""
         if member not in self.learners:
             raise ChangeRefused(f"{member} is not a learner", hint="add it as a learner first")
@@ -76,7 +76,7 @@ class Configuration(msgspec.Struct, frozen=True):
         voters = tuple(sorted((*self.voters, member)))
         return msgspec.structs.replace(self, voters=voters, learners=learners)
 
-    def without(self, member: str) -> "Configuration":
+    def without(self, member: str) -> Configuration:
         """Return a copy without the given voter or learner.
 
         Raises:
@@ -92,7 +92,7 @@ class Configuration(msgspec.Struct, frozen=True):
         learners = tuple(other for other in self.learners if other != member)
         return msgspec.structs.replace(self, voters=voters, learners=learners)
 
-    def with_generation(self, generation: int) -> "Configuration":
+    def with_generation(self, generation: int) -> Configuration:
         """Return a copy with the given generation. Raise ChangeRefused if that is lower."""
         if generation < self.generation:
             raise ChangeRefused(

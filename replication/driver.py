@@ -88,7 +88,7 @@ class Journal(Protocol):
 
     max_entry_bytes: int
 
-    def offer(self, driver: "Driver") -> bool:
+    def offer(self, driver: Driver) -> bool:
         """Return True to call `take_for_journal` or `pump` later, or False to decline."""
 
     def adopt(self, entry: Entry, batches: bytes) -> None:
@@ -98,7 +98,7 @@ class Journal(Protocol):
 class Remover(Protocol):
     """The broker's queue for removing the files of deleted segments."""
 
-    def add(self, driver: "Driver") -> None:
+    def add(self, driver: Driver) -> None:
         """Run what `take_removal` returns, until that is None."""
 
 

@@ -213,9 +213,9 @@ class RaftView:
         own, _limit = self._control_entries_from(begin)
         return self._join(begin, own, next_offset, [data] if data else [])
 
-    def age_of(self, piece: Slice) -> SegmentAge | None:
+    def age_of(self, begin: Position, piece: Slice) -> SegmentAge | None:
         """Return the times of the segment with the slice's last batch, if it has any batch."""
-        return self._log.age_at(Offset(piece.end.offset - 1)) if piece.batches else None
+        return self._log.age_of(begin.offset, piece.end.offset) if piece.batches else None
 
     def read_limit(self, begin: Position) -> Offset:
         """Return the offset (exclusive) up to which batches may be read for `slice_read`."""

@@ -7,11 +7,8 @@ See the Raft paper, sections 5.2 and 5.3, and the Raft thesis, section 4.1.
 """
 
 from collections.abc import Collection, Iterable
-from typing import TypeVar
 
 from ringlog.storage.types import Position
-
-_Value = TypeVar("_Value", int, Position)
 
 
 def majority(voters: int) -> int:
@@ -24,7 +21,7 @@ def is_majority(granted: Collection[str], voters: Collection[str]) -> bool:
     return sum(voter in granted for voter in voters) >= majority(len(voters))
 
 
-def reached_by_majority(values: Iterable[_Value]) -> _Value:
+def reached_by_majority[Value: (int, Position)](values: Iterable[Value]) -> Value:
     """Return the highest value that a majority has reached, given one value per voter."""
     ordered = sorted(values, reverse=True)
     return ordered[majority(len(ordered)) - 1]

@@ -193,7 +193,7 @@ class Replica:
         state: RaftState,
         rng: random.Random,
         settings: RaftSettings,
-        roles: Mapping[RoleName, Callable[["Replica"], Role]],
+        roles: Mapping[RoleName, Callable[[Replica], Role]],
     ) -> None:
         self.me = me
         self.has_space: Callable[[], bool] = lambda: True

@@ -16,6 +16,7 @@ import msgspec
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
 from ringlog.client.producer.serializers import Headers, to_headers
 from ringlog.client.record import Record
+from ringlog.client.values.annotations import bare, resolve
 from ringlog.client.values.json_writer import SHARED_WRITER, JsonWriter
 from ringlog.client.values.typed_values import convert, json_decoder
 
@@ -185,7 +186,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
             DeserializationFailed: The record is not a CloudEvent, or its payload is invalid.
         """
         try:
-            return cls._decode(record, payload_type)
+            return cls._decode(record, resolve(payload_type))
         except (ValueError, RecursionError) as error:
             raise DeserializationFailed(
                 f"{record.topic}-{record.partition}: the record at offset {record.offset} is not "
@@ -237,7 +238,7 @@ def _parse_payload(value: object, content_type: str, payload_type: object) -> ob
     if isinstance(value, bytes):
         if content_type.partition(";")[0].strip().lower().endswith(("/json", "+json")):
             return json_decoder(payload_type)(value)
-        if not content_type and payload_type is not bytes:
+        if not content_type and bare(payload_type) is not bytes:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # some SDKs omit it for JSON
                 value = msgspec.json.decode(value)
     return convert(value, payload_type)

@@ -24,7 +24,7 @@ _USERS_TEXT = (
     r"""(?<![\w'])b?'(?:[^'\\]|\\.)*'(?!\w)|(?<!\w)b?"(?:[^"\\]|\\.)*"(?!\w)"""
     # These messages of a consumer end with an exception or a reason from the application.
     r"|(?:after an outage error:|, the last:|attempt failed \(attempt|because it was rejected:"
-    r"|cannot deserialize) (?s:.*)"
+    r"|in a row:|for over a minute:|the record failed at offset|cannot deserialize) (?s:.*)"
 )
 _DESCRIPTIONS = r"(?:file that `|the same )ringlog "  # of a command that has already run
 _OWN_OPTIONS = (

@@ -23,6 +23,10 @@ jobs:
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # the compatibility tests run earlier releases
+      - if: matrix.selection == 'peers' # which also runs the first tier on this Python
+        uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
       - uses: actions/setup-python@v6
         with:
           python-version-file: .python-version

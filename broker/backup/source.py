@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import batched
 from typing import NamedTuple
 
 from ringlog.archive.consistency import Key
@@ -235,8 +236,7 @@ class Source:
     def _call(
         self, requests: Sequence[RequestSpec], timeout_ms: int = TIMEOUT_MS
     ) -> Iterator[Response]:
-        for at in range(0, len(requests), REQUESTS_AT_ONCE):
-            some = requests[at : at + REQUESTS_AT_ONCE]
+        for some in batched(requests, REQUESTS_AT_ONCE, strict=False):
             yield from self._client.call_all(some, timeout_ms=timeout_ms)
 
 

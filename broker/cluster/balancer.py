@@ -7,7 +7,6 @@ again after it has lost the registry, which may have hidden that a broker was re
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -23,8 +22,6 @@ from ringlog.registry.balance import Balance
 from ringlog.registry.errors import TopicMissing
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.plan import Plan, PlanState
-
-R = TypeVar("R")
 
 INTERVAL_MS = 10_000
 
@@ -75,7 +72,7 @@ class Balancer:
         mode = self._context.config.auto_balance
         return mode if mode != "default" else "heal" if record.heals_by_default else "off"
 
-    def guarded(self, change: Callable[[], R]) -> Callable[[], R]:
+    def guarded[R](self, change: Callable[[], R]) -> Callable[[], R]:
         """Return `change` as the only job that may change plans until it has run on a worker.
 
         Raises:

@@ -26,7 +26,6 @@ gossip and may lag briefly.
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from ringlog.broker.cluster import deletions
 from ringlog.broker.cluster.replication_factor import two_replica_warning
@@ -55,7 +54,6 @@ from ringlog.registry.model import Assignment, HistoryChange, RegistryState, Top
 from ringlog.registry.placement.assign import placeholder_directory
 from ringlog.storage.errors import DiskFull, StorageError
 
-R = TypeVar("R")
 OnComplete = Callable[[TopicInfo | None, Exception | None], None]
 """Completion callback of an operation. Receives the topic's current state or an error."""
 
@@ -433,7 +431,7 @@ class Controller:
     def _retry_later(self) -> None:
         self._runtime.call_at(self._runtime.monotonic_ms() + RETRY_MS, self.poll)
 
-    def _change(
+    def _change[R](
         self, fn: Callable[[], R], on_done: Callable[[R | None, Exception | None], None]
     ) -> None:
         """Run a registry change on a worker. Storage errors other than a full disk are fatal."""

@@ -17,7 +17,6 @@ starts. After that, a partition that was otherwise changed or deleted counts as 
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -45,7 +44,6 @@ from ringlog.registry.plan import (
 )
 from ringlog.storage.errors import DiskFull, StorageError
 
-R = TypeVar("R")
 AssignmentChanges = dict[int, tuple[Assignment, Assignment]]
 """The old and new assignment, by partition number."""
 
@@ -325,7 +323,7 @@ class Reassigner:
             lambda: self._registry.reassign(topic.name, topic.topic_uuid, changes), reassigned
         )
 
-    def _change(
+    def _change[R](
         self, fn: Callable[[], R], on_done: Callable[[R | None, Exception | None], None]
     ) -> None:
         """Run one registry call on a worker, then poll again, after a delay if it failed."""

@@ -71,7 +71,7 @@ class Obstacle(NamedTuple):
     def __str__(self) -> str:
         return f"{self.cause}; {self.hint}"
 
-    def for_plan(self, plan_id: str) -> "Obstacle":
+    def for_plan(self, plan_id: str) -> Obstacle:
         """Return a copy with the plan id substituted into the hint's commands."""
         return self._replace(
             hint=re.sub(r"(cluster (?:apply|cancel)) PLAN", rf"\1 {plan_id}", self.hint)

@@ -32,7 +32,7 @@ class ArbiterSecurity(NamedTuple):
         tls = config.arbiter_tls_ca, config.arbiter_tls_certificate, config.arbiter_tls_key
         return cls.load(config.arbiter_auth_file, *tls, insecure=config.insecure)
 
-    def settings(self, hosts: str) -> "ZooKeeperSettings":
+    def settings(self, hosts: str) -> ZooKeeperSettings:
         """Return the settings for an arbiter. Raises ConfigError if they expose the password."""
         from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings  # loads kazoo
 

@@ -59,12 +59,12 @@ def setting(
     return dataclasses.field(default=default, metadata={"text": text, "is_path": is_path, **rules})
 
 
-def type_of(field: "dataclasses.Field[Any]") -> type:
+def type_of(field: dataclasses.Field[Any]) -> type:
     """Return the type of a setting, which is the type of its default."""
     return type(field.default)
 
 
-def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
+def check_field(field: dataclasses.Field[Any], value: object) -> None:
     """Raise ConfigError if `value` is not valid for `field`."""
     expected = type_of(field)
     # Compare exact types: bool is a subclass of int, but `max_topics = true` is a mistake.
@@ -540,11 +540,6 @@ class BrokerConfig:
     auto_create_topics: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
         "Create a topic automatically when a client first uses it.",
-    )
-    auto_raise_feature_level: bool = setting(
-        False,  # noqa: FBT003  the default of a boolean field
-        "After an upgrade, let the brokers begin to store the new release's formats by themselves, "
-        "which rules out a rollback. Otherwise only a request that needs such a format does that.",
     )
     default_partitions: int = setting(
         1, "Number of partitions of an automatically created topic.", limits=(1, 10_000)

@@ -19,7 +19,7 @@ import dataclasses
 import re
 from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
-from typing import Literal, TypeVar
+from typing import Literal
 
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.ancestors import IMPORT_ANCESTORS, ancestors_of
@@ -38,8 +38,6 @@ from ringlog.registry.history import HistoryRecord, check_tiering, is_tiered, lo
 from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig
 from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
-
-Value = TypeVar("Value", str, str | None)
 
 _DAY_MS = 86_400_000
 _LARGEST = 2**63 - 1
@@ -402,7 +400,7 @@ def check_min_insync(config: Mapping[str, str], replication_factor: int) -> None
         )
 
 
-def normalize(typed: Mapping[str, Value]) -> dict[str, Value]:
+def normalize[Value: (str, str | None)](typed: Mapping[str, Value]) -> dict[str, Value]:
     """Convert a request's settings to their stored form: plain numbers and listed choices.
 
     Raises:

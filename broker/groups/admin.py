@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import Health, isolation_health, retry_health
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
+from ringlog.broker.groups.pausing import busy_with
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered, TopicForgotten
 from ringlog.broker.groups.state.group import Group, Groups
@@ -31,9 +32,10 @@ from ringlog.client.errors import (
     InvalidRequest,
     StaleTopic,
     UnknownPartition,
+    some_of,
 )
 from ringlog.client.group.acks.pending_outputs import UNSTORED_HINT
-from ringlog.client.group.failures.pause import FAILING_HINT, PAUSE_HINT
+from ringlog.client.group.failures.hints import FAILING_HINT, PAUSE_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
@@ -43,6 +45,7 @@ from ringlog.client.protocol.group_admin import (
     GroupRow,
     ListGroupsResponse,
     MemberDescription,
+    NewOutputs,
     ResetGroupRequest,
 )
 from ringlog.client.protocol.groups import (
@@ -54,6 +57,10 @@ from ringlog.client.protocol.groups import (
     PartitionSet,
 )
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
+from ringlog.client.protocol.struct import encode
+
+MAX_NEW_OUTPUTS_BYTES = 24_000
+"""Enough for about 4,000 partitions. A mirror copies them in one row of a request."""
 
 HeartbeatsOf = Callable[[str], HeartbeatHandler | None]
 
@@ -116,6 +123,7 @@ def list_groups(groups: Groups, heartbeats_of: HeartbeatsOf) -> ListGroupsRespon
                     _protocol_of(group),
                     group.wire_pause(),
                     group.outputs,
+                    group.new_outputs,
                 )
             )
     return ListGroupsResponse(rows)
@@ -136,10 +144,15 @@ def describe(
         health = (
             _member_health(group, heartbeats)
             or isolation_health(group)
+            or _unstarted_health(group)
             or _joined(
-                _crowded_health(group, heartbeats), retry_health(group, context.log.now_ms())
+                _rate_health(group, heartbeats),
+                _crowded_health(group, heartbeats),
+                retry_health(group, context.log.now_ms()),
             )
         )
+    elif group.pause and health.state == "waiting" and heartbeats.reconciler.hanging:
+        health = _member_health(group, heartbeats) or health  # a pause does not end a hung call
     topics = context.topics()
     rows = [
         row
@@ -163,6 +176,7 @@ def describe(
         for_group(health.hint, group_id),
         share_from_start=group.settings.share_from_start,
         pause=group.wire_pause(),
+        busy=busy_with(heartbeats),
     )
 
 
@@ -196,10 +210,36 @@ def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
     return _first_report("stuck" if len(hanging) == len(members) else "waiting", group, reports)
 
 
+def _unstarted_health(group: Group) -> Health | None:
+    """Without members or offsets, nothing says which topics the group is behind in."""
+    if group.membership or group.first_seen or group.topics:
+        return None
+    why = "no consumer has begun to read, so the lag is unknown"
+    return Health("waiting", why, "start a consumer, or delete the group")
+
+
 def _crowded_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
     """Name the partitions that a busy key holds up. Their members work, so the state is `ok`."""
     reports = sorted((one, why, CROWDED_HINT) for one, why in heartbeats.crowded.items())
     return _first_report("ok", group, reports) if reports else None
+
+
+def _rate_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
+    """Name the members that ignore the group's rate, or say that it limits the group."""
+    if not (rate := group.settings.rate):
+        return None
+    ignoring = {
+        member.client_id
+        for member_id, member in group.membership.members.items()
+        if member.kafka or heartbeats.releases.get(member_id, "") is None
+    }
+    if ignoring:
+        why = f"these members ignore the rate of {rate}: {some_of(sorted(ignoring))}"
+        return Health("ok", why, "only ringlog's own clients, from 0.14.0 on, obey a rate")
+    if not heartbeats.permits.is_limiting:
+        return None
+    hint = "more workers do not help; ringlog group alter GROUP --config rate=RATE changes it"
+    return Health("ok", f"the rate of {rate} limits the group", hint)
 
 
 def _joined(*notes: Health | None) -> Health:
@@ -234,6 +274,7 @@ def _member(
         sets,
         heartbeats.idle_ms(member_id),
         is_paused=member_id in heartbeats.paused,
+        release=heartbeats.releases.get(member_id) or "",
     )
 
 
@@ -342,13 +383,14 @@ def alter(context: CoordinatorContext, request: AlterGroupRequest, group: Group)
         )
     if settings.group_mode != group.settings.group_mode:
         check_empty(request.group_id, group, "change its mode")
+    context.check_level(settings)
     return [] if settings == group.settings else [GroupAltered(settings)]
 
 
 def reset(
     context: CoordinatorContext,
     request: ResetGroupRequest,
-    group: Group,
+    heartbeats: HeartbeatHandler,
     epoch_of: Callable[[PartitionKey], int],
     copies_end_of: Callable[[PartitionKey], int] = lambda _key: 0,
 ) -> tuple[list[Command], Sequence[PartitionKey]]:
@@ -364,11 +406,12 @@ def reset(
         UnknownPartition: A partition does not exist.
         InvalidRequest: A partition is listed twice, or an offset is invalid.
     """
+    group = heartbeats.group
     if group.membership.protocol != NATIVE:
         check_empty(request.group_id, group, "be reset: Kafka clients would commit over the reset")
     if not request.force and group.pause is None:
         check_empty(request.group_id, group, "be reset without a pause or force (--force)")
-    elif not request.force and (busy := group.busy_with()):
+    elif not request.force and (busy := busy_with(heartbeats)):
         raise Busy(f"group {request.group_id!r} is paused, but {busy}", hint="try again later")
     shape = context.topics().get(request.topic)
     if shape is None or shape.topic_uuid != request.topic_uuid:
@@ -391,7 +434,22 @@ def reset(
         commands += group.ledger(key).commit(
             row.offset, -1, "", log_epoch=epoch_of(key), copies_end=copies_end_of(key)
         )
+    if request.new_outputs:
+        new_outputs = _newest(context, (*request.new_outputs, *group.new_outputs))
+        commands.append(GroupAltered(group.settings, new_outputs=new_outputs))
     return commands, list(keys)
+
+
+def _newest(context: CoordinatorContext, rows: Sequence[NewOutputs]) -> tuple[NewOutputs, ...]:
+    """Return the first row of each topic that still exists, as far as they fit the bound."""
+    kept: dict[str, NewOutputs] = {}
+    room = MAX_NEW_OUTPUTS_BYTES
+    for row in rows:
+        size_bytes = len(encode(row))
+        if row[0] in context.topics() and row[0] not in kept and size_bytes <= room:
+            kept[row[0]] = row
+            room -= size_bytes
+    return tuple(kept.values())
 
 
 def forget_topic(request: ForgetTopicRequest, group: Group) -> list[Command]:

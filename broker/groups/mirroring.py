@@ -2,7 +2,8 @@
 
 Only finished records are copied: the committed offset and the acked ranges above it. Records that
 wait for a retry or for their dead letter count as unfinished, so the other site delivers them again
-and starts counting their attempts anew.
+and starts counting their attempts anew. A group's pause and what it knows of its outputs are copied
+with its progress.
 """
 
 from bisect import bisect_right
@@ -16,7 +17,15 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.shards import MAX_KAFKA_ID_BYTES, is_kafka_group_id
-from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered, GroupMade, Settled
+from ringlog.broker.groups.state.commands import (
+    NATIVE,
+    Command,
+    GroupAltered,
+    GroupMade,
+    GroupPaused,
+    GroupResumed,
+    Settled,
+)
 from ringlog.broker.groups.state.group import Group, finished_in
 from ringlog.broker.groups.state.settings import Settings, altered
 from ringlog.broker.runtime.interface import Reply
@@ -27,6 +36,7 @@ from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.mirror import (
     MAX_SETTLED,
     ExportGroupsResponse,
+    GroupNotes,
     GroupProgress,
     ImportGroupsRequest,
 )
@@ -108,6 +118,9 @@ def _export_group(
     is_shared = group.is_mirrored or not (group.membership or group.settings == Settings())
     if not rows and (any(map(is_mirrored, names)) if names else is_shared):
         rows.append(progress("", b"", 0, 0, "", []))
+    notes = GroupNotes(group.wire_pause(), group.outputs, group.new_outputs)
+    for row in {row.topic: row for row in reversed(rows)}.values():  # a copy may omit any topic
+        row.notes = notes
     return rows
 
 
@@ -152,7 +165,8 @@ def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -
             # They are left over from before a switch, and would delay the switch back.
             for member_id in list(group.membership.members):
                 heartbeats.remove_member(member_id)
-        context.change(row.group_id, _group_changes(group, row))
+        context.change(row.group_id, _group_changes(context, group, row))
+        _store_notes(coordinator, row, group, may_resume=True)
         # A group that makes no progress becomes idle here too, unless that would delete it.
         has_moved = _store_progress(context, heartbeats, row)
         if has_moved or context.deletes_idle_groups or not row.topic:
@@ -165,6 +179,8 @@ def _is_idle_with(context: CoordinatorContext, row: GroupProgress) -> bool:
     group = groups.outline(row.group_id)
     if group is None or context.deletes_idle_groups or not groups.is_idle(row.group_id):
         return False
+    if _note_changes(group, row, may_resume=True):
+        return False
     key = (row.topic_uuid, row.partition)
     ledger = group.ledgers.get(key)  # until the next expiry pass packs the group
     if ledger and row.window:
@@ -174,7 +190,8 @@ def _is_idle_with(context: CoordinatorContext, row: GroupProgress) -> bool:
         first, last = (bisect_right(stored.settled, edge) for edge in row.window)
         # An odd index is inside a range, which is then included whole, and so differs.
         stored = stored._replace(settled=stored.settled[first - first % 2 : last + last % 2])
-    return stored == (row.offset, row.metadata, row.settled) and not _group_changes(group, row)
+    is_same = stored == (row.offset, row.metadata, row.settled)
+    return is_same and not _group_changes(context, group, row)
 
 
 def _keep_alive(context: CoordinatorContext, group_id: str, group: Group) -> None:
@@ -208,6 +225,8 @@ def load_group(
         if request.only_checks:
             continue
         _load_settings(context, heartbeats, row)
+        if not group.membership or row.topic in group.membership.subscribed():
+            _store_notes(coordinator, row, group, may_resume=False)  # a pause made here stays
         _keep_alive(context, row.group_id, group)
         _store_progress(context, heartbeats, row)
 
@@ -222,6 +241,7 @@ def _load_settings(
         new = replace(new, group_mode=group.settings.group_mode)  # it cannot change under them
     if new == group.settings:
         return
+    context.check_level(new)
     if not group.membership or row.topic in group.membership.subscribed():
         context.change(row.group_id, [GroupAltered(new)])
         heartbeats.on_altered()
@@ -310,9 +330,32 @@ def _settings_of(row: GroupProgress, defaults: Settings) -> Settings:
     return replace(settings, share_from_start=row.share_from_start)
 
 
-def _group_changes(group: Group, row: GroupProgress) -> list[Command]:
+def _group_changes(context: CoordinatorContext, group: Group, row: GroupProgress) -> list[Command]:
     # The mode cannot change under Kafka members, which stay until their next heartbeat.
     settings = group.settings if group.membership else _settings_of(row, Settings())
     if settings != group.settings or not group.is_mirrored:
+        context.check_level(settings)
         return [GroupMade(settings, is_mirrored=True)]
     return []
+
+
+def _store_notes(
+    coordinator: GroupCoordinator, row: GroupProgress, group: Group, *, may_resume: bool
+) -> None:
+    if commands := _note_changes(group, row, may_resume=may_resume):
+        coordinator.context.change(row.group_id, commands)
+        coordinator.on_pause_changed(row.group_id)
+
+
+def _note_changes(group: Group, row: GroupProgress, *, may_resume: bool) -> list[Command]:
+    if (notes := row.notes) is None:
+        return []
+    commands: list[Command] = []
+    if (notes.outputs, notes.new_outputs) != (group.outputs, group.new_outputs):
+        commands.append(GroupAltered(group.settings, notes.outputs, notes.new_outputs))
+    has_kafka_member = any(one.kafka for one in group.membership.members.values())
+    if notes.pause and notes.pause != group.wire_pause() and not has_kafka_member:
+        commands.append(GroupPaused(*notes.pause))
+    elif group.pause and not notes.pause and may_resume:
+        commands.append(GroupResumed())
+    return commands

@@ -116,7 +116,7 @@ class OffsetCommitHandler:
         """Reset the group's offsets in one topic and notify the affected members."""
         self._check_writable([request.topic])
         # Validate first, so that an invalid request does not wait for leaders.
-        reset(self._context, request, self._group, lambda _key: NO_EPOCH)
+        reset(self._context, request, self._heartbeats, lambda _key: NO_EPOCH)
         asked = {
             (request.topic_uuid, row.partition): request.topic
             for row in request.partitions
@@ -221,7 +221,7 @@ class OffsetCommitHandler:
         commands, keys = reset(
             self._context,
             request,
-            self._group,
+            self._heartbeats,
             partial(self._epoch_of, ends),
             partial(self._copies_end, ends, request.topic),
         )
@@ -331,8 +331,7 @@ class OffsetCommitHandler:
             raise InvalidRequest(
                 "offsets cannot be committed in shared mode, because other members may "
                 "hold earlier records",
-                hint="ack each record or call commit() without offsets; use reset_group to "
-                "move the group",
+                hint="ack each record or call commit(records); use reset_group to move the group",
             )
         shape = self._context.topics().get(row.topic)
         if shape is None or shape.topic_uuid != row.topic_uuid:

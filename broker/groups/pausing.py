@@ -3,7 +3,7 @@
 A pause is stored in the group log. While it lasts, the reconciler assigns nothing and no record is
 leased. Members therefore give up their partitions as in any rebalance: running calls finish, their
 acks are stored, and records that were only read ahead go back without using an attempt. The group
-is *quiet* once no member holds anything, and only a resume can end that.
+is *quiet* once no member holds anything or runs a call, and only a resume can end that.
 
 A Kafka client commits when it likes, so a group cannot have both a pause and a Kafka member.
 """
@@ -15,9 +15,8 @@ from functools import partial
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.commands import GroupPaused, GroupResumed
-from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply
-from ringlog.client.errors import BrokerError, GroupNotEmpty, InvalidRequest, NotLeader
+from ringlog.client.errors import BrokerError, GroupNotEmpty, InvalidRequest, NotLeader, some_of
 from ringlog.client.protocol.group_admin import (
     AWAIT_QUIET,
     PAUSE,
@@ -32,6 +31,27 @@ CHECKS = 10
 """A request waits for this many checks at most, which is less than any client's timeout."""
 
 _log = logging.getLogger(__name__)
+
+
+def busy_with(heartbeats: HeartbeatHandler) -> str:
+    """Say what keeps a paused group from being quiet, or return an empty string."""
+    group, calls = heartbeats.group, heartbeats.reconciler.calls
+    if group.pause is None:
+        return ""
+    members = group.membership.members
+    # An overdue call goes on after its member has had to give up the partition or the lease. So
+    # a member that this coordinator has not heard from yet may be running one.
+    busy = {one for one in members if calls.get(one, 1)}
+    busy.update(heartbeats.reconciler.hanging, group.membership.owners.values())
+    for ledger in group.active.values():
+        busy.update(lease.member_id for _, _, lease in ledger.leases)
+    names = sorted({members[one].client_id for one in busy if one in members})
+    if not names:
+        return "a transaction with the group's records is unfinished" if group.held else ""
+    if not (count := sum(calls.values())):
+        return f"these members may still be processing records: {some_of(names)}"
+    running = "one call is running" if count == 1 else f"{count} calls are running"
+    return f"{running} in {some_of(names)}"
 
 
 class PauseCall:
@@ -55,12 +75,10 @@ class PauseCall:
     def start(self) -> None:
         """Serve the request, or raise BrokerError."""
         action = self._request.action
+        if action != AWAIT_QUIET:  # on a standby, the mirror would undo it
+            self._context.check_writable(self._request.group_id, self._find().group)
         if action == PAUSE:
-            self._check_may_pause()  # a refused request must not raise the feature level
-            raise_level = partial(self._context.require_feature_level, "pause a group")
-            self._context.runtime.run(
-                raise_level, lambda _, error: self._continue(self._pause, error)
-            )
+            self._pause()
         elif action == RESUME:
             self._resume()
         elif action == AWAIT_QUIET:
@@ -68,11 +86,11 @@ class PauseCall:
         else:
             raise InvalidRequest(f"unknown action {action[:64]!r}")
 
-    def _continue(self, step: Callable[[], None], error: Exception | None = None) -> None:
+    def _continue(self, step: Callable[[], None]) -> None:
         if self._context.is_dropped:
-            error = NotLeader("the group has a new coordinator", hint="try again in a moment")
-        if error is not None:
-            self._reply.fail(broker_error(error))
+            self._reply.fail(
+                NotLeader("the group has a new coordinator", hint="try again in a moment")
+            )
             return
         try:
             step()
@@ -123,7 +141,5 @@ class PauseCall:
     def _status(self) -> PauseGroupResponse:
         heartbeats = self._find()
         group = heartbeats.group
-        # A hung call goes on running after its member has had to give up the partition.
-        busy = group.busy_with(heartbeats.reconciler.hanging)
         limit_ms = group.settings.max_processing_ms + 2 * group.settings.session_timeout_ms
-        return PauseGroupResponse(group.wire_pause(), busy, limit_ms)
+        return PauseGroupResponse(group.wire_pause(), busy_with(heartbeats), limit_ms)

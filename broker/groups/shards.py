@@ -20,7 +20,7 @@ Each request is routed by its group id. The result depends on the state of that 
 import logging
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from ringlog.broker.groups.internal_topics import check_group_id
 from ringlog.broker.groups.loader import GroupState
@@ -54,12 +54,12 @@ from ringlog.client.protocol.groups import (
     coordinator_partition,
 )
 from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.protocol.rates import PermitRequest
 from ringlog.storage.types import TopicPartition
 
 INITIAL_BACKOFF_MS, MAX_BACKOFF_MS = 1_000, 60_000
 """Bounds of the exponential backoff between replay attempts."""
 
-S = TypeVar("S", bound=GroupState)
 
 _log = logging.getLogger(__name__)
 
@@ -78,6 +78,9 @@ class Coordinator(Protocol):
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member of a shared-mode group."""
+
+    def permit(self, request: PermitRequest, reply: Reply) -> None:
+        """Let a member start calls under the group's rate."""
 
     def commit_offsets(self, request: CommitOffsetsRequest, reply: Reply) -> None:
         """Commit a member's offsets."""
@@ -113,13 +116,14 @@ class Coordinator(Protocol):
         """Stop coordinating, cancel all timers and fail all waiting requests with `error`."""
 
 
-CoordinatorFactory = Callable[[int, GroupLog, S], Coordinator]
+type CoordinatorFactory[S: GroupState] = Callable[[int, GroupLog, S], Coordinator]
 """Creates a coordinator from a `__groups` partition number, its log and its replayed state."""
 
 _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] = {
     ApiKey.GROUP_HEARTBEAT: lambda coordinator: coordinator.heartbeat,
     ApiKey.SETTLE: lambda coordinator: coordinator.settle,
     ApiKey.ACQUIRE: lambda coordinator: coordinator.acquire,
+    ApiKey.PERMIT: lambda coordinator: coordinator.permit,
     ApiKey.COMMIT_OFFSETS: lambda coordinator: coordinator.commit_offsets,
     ApiKey.FETCH_COMMITTED: lambda coordinator: coordinator.fetch_committed,
     ApiKey.DESCRIBE_GROUP: lambda coordinator: coordinator.describe,
@@ -163,7 +167,7 @@ class _Shard:
         self.failure: BrokerError | None = None
 
 
-class CoordinatorShards(Generic[S]):
+class CoordinatorShards[S: GroupState]:
     """Starts and stops a broker's coordinators and routes requests. Reactor thread only."""
 
     def __init__(

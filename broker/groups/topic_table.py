@@ -9,7 +9,7 @@ class TopicTable(dict[str, TopicShape]):
     """The topics at one time, by name. It is never changed, so a group can keep it uncopied."""
 
     @classmethod
-    def of(cls, topics: Topics) -> "TopicTable":
+    def of(cls, topics: Topics) -> TopicTable:
         """Return `topics` if it is a table, and otherwise a table with its present contents."""
         return topics if isinstance(topics, cls) else cls(topics)
 

@@ -48,7 +48,7 @@ Respond = Callable[[WatchEndsResponse], None]
 class _Row(msgspec.Struct, eq=False):
     """One partition of a watch."""
 
-    watch: "_Watch"
+    watch: _Watch
     number: int
     """The index in the request that listed the partition."""
     known: WatchedPartition

@@ -328,7 +328,7 @@ class _Wait:
         unknown: list[str],
         request: MetadataRequest,
         reply: Reply,
-        waiting: "dict[_Wait, None]",
+        waiting: dict[_Wait, None],
     ) -> None:
         self._handlers = handlers
         self._remaining = set(unknown)

@@ -11,7 +11,7 @@ broker's state in any other way must first call `Call.require` or `Call.allows`.
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, cast
 
 import msgspec
 
@@ -40,9 +40,6 @@ from ringlog.client.runtime.credentials import BROKER
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import RegistryState, TopicInfo
 from ringlog.storage.types import Buffer
-
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
 
 DEFAULT_TIMEOUT_MS = 30_000
 
@@ -103,7 +100,7 @@ class Client(Protocol):
         """Let the Produce requests behind the task begin."""
 
 
-class NativeReply(Pending[M]):
+class NativeReply[M: Message](Pending[M]):
     """The `Reply` that a native handler gets. Awaiting it gives the body or raises BrokerError."""
 
     __slots__ = ("_api_key", "_began_s", "_client", "_metrics", "frames")
@@ -230,13 +227,13 @@ class Call:
         throttle = self.gateway.context.quotas.throttle(self.user, direction)
         return 0 if throttle is None else min(throttle.delay_ms(), MAX_THROTTLE_MS)
 
-    def as_broker(self) -> "Call":
+    def as_broker(self) -> Call:
         """Return a copy for work that the broker does with its own rights."""
         call = Call(self.gateway, self.client, self.header)
         call.user = BROKER
         return call
 
-    def native(self, request: Message, response: type[M]) -> NativeReply[M]:
+    def native[M: Message](self, request: Message, response: type[M]) -> NativeReply[M]:
         """Start a native request on this broker. `response` is the type of its response."""
         del response
         gateway, key = self.gateway, API_OF[type(request)]
@@ -254,7 +251,7 @@ class Call:
             reply.fail(broker_error(error))
         return reply
 
-    def forward(
+    def forward[M: Message](
         self, route: Route, request: Message, response: type[M], timeout_ms: int
     ) -> Pending[M]:
         """Start a native request on the broker that `route` selects, retrying until the timeout.
@@ -301,7 +298,7 @@ class Call:
         self.gateway.context.runtime.call_at(monotonic_ms, lambda: pending.complete(None))
         return pending
 
-    def on_worker(self, job: Callable[[], T], queue: FairQueue | None = None) -> Pending[T]:
+    def on_worker[T](self, job: Callable[[], T], queue: FairQueue | None = None) -> Pending[T]:
         """Start `job` on a worker thread. Connections take turns."""
         pending: Pending[T] = Pending()
         (queue or self.gateway.workers).run(NativeReply(self.client), lambda: job, pending.complete)

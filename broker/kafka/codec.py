@@ -13,14 +13,12 @@ import operator
 import struct
 import typing
 from collections.abc import Callable
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
 from ringlog.broker.kafka.schema import Fixed, Message, Records, Row
 from ringlog.storage.types import Buffer
-
-M = TypeVar("M", bound=Message)
 
 MAX_ITEMS = 50_000
 """Maximum number of array items and tagged fields in a message, which bounds its decoding time."""
@@ -48,7 +46,7 @@ class RequestHeader(NamedTuple):
     client_id: str
 
 
-def decode(kind: type[M], version: int, data: Buffer) -> M:
+def decode[M: Message](kind: type[M], version: int, data: Buffer) -> M:
     """Decode a message without a header. Raises Malformed."""
     return _decode(kind, version, memoryview(data), has_header=False)
 
@@ -74,7 +72,7 @@ def decode_header(data: Buffer) -> tuple[RequestHeader, memoryview]:
     return RequestHeader(key, version, correlation_id, client_id), rest
 
 
-def decode_request(kind: type[M], version: int, rest: memoryview) -> M:
+def decode_request[M: Message](kind: type[M], version: int, rest: memoryview) -> M:
     """Decode the bytes that `decode_header` left. Raises Malformed."""
     return _decode(kind, version, rest, has_header=True)
 
@@ -197,7 +195,7 @@ def _same(value: object) -> object:
     return value
 
 
-def _decode(kind: type[M], version: int, data: memoryview, *, has_header: bool) -> M:
+def _decode[M: Message](kind: type[M], version: int, data: memoryview, *, has_header: bool) -> M:
     layout, items_left = _message_layout(kind, version), [MAX_ITEMS]
     try:
         at = skip_tags(data, 0, items_left) if has_header and layout.has_tags else 0

@@ -99,7 +99,7 @@ class Connection:
         gateway: Gateway,
         apis: Apis,
         budget: Budget,
-        wake: Callable[["Connection"], None],
+        wake: Callable[[Connection], None],
         tls: ssl.SSLContext | None,
     ) -> None:
         self.link = link

@@ -94,7 +94,7 @@ METRICS = {
     "history_waiting_seconds": Definition("How long the oldest of those bytes has waited.", _TOPIC),
     # Groups
     "group_members": Definition("Members of the group.", ("group",)),
-    "group_paused_members": Definition("Members that have paused after failures.", ("group",)),
+    "group_paused_members": Definition("Members whose calls all fail and wait.", ("group",)),
     "group_paused_since_seconds": Definition(
         "Unix time at which an operator paused the group.", ("group", "user", "reason")
     ),

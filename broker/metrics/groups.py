@@ -9,6 +9,7 @@ redriven. A partition whose leader cannot be reached is left out of the sums, an
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import batched
 from typing import NamedTuple
 
 from ringlog.broker.cluster.context import Context
@@ -194,8 +195,7 @@ class GroupSampler:
         """Yield each row's count. The rows of a group are consecutive."""
         monotonic_ms = self._context.runtime.monotonic_ms
         end_ms = monotonic_ms() + COUNT_TIMEOUT_MS
-        for first in range(0, len(lagging), COUNTED_AT_ONCE):
-            part = lagging[first : first + COUNTED_AT_ONCE]
+        for part in batched(lagging, COUNTED_AT_ONCE, strict=False):
             if monotonic_ms() > end_ms:
                 yield from [None] * len(part)
                 continue

@@ -4,9 +4,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from functools import partial
-from typing import TypeVar
-
-T = TypeVar("T")
 
 SLICE_S = 0.002
 """Time after which a scan lets the reactor serve requests again."""
@@ -24,13 +21,13 @@ class ReactorCalls:
     def __init__(self, post: Callable[[Callable[[], None]], None]) -> None:
         self._post = post
 
-    def call(self, start: Callable[[Callable[[T], None]], None]) -> T:
+    def call[T](self, start: Callable[[Callable[[T], None]], None]) -> T:
         """Run `start(done)` on the reactor, and return the value that it passes to `done`."""
         result: Future[T] = Future()
         self._post(partial(_guarded, result, partial(start, result.set_result)))
         return result.result(TIMEOUT_S)
 
-    def scan(self, items: Iterator[T | None]) -> list[T]:
+    def scan[T](self, items: Iterator[T | None]) -> list[T]:
         """Run a generator on the reactor in short slices, and return its items other than None.
 
         The state can change at each `yield`, so the generator must iterate over copies.
@@ -53,7 +50,7 @@ class ReactorCalls:
         return found
 
 
-def _guarded(result: Future[T], call: Callable[[], None]) -> None:
+def _guarded[T](result: Future[T], call: Callable[[], None]) -> None:
     try:
         call()
     # An exception on the reactor thread would stop the broker. Fail only the scrape.

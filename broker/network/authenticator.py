@@ -46,7 +46,7 @@ OnFailure = Callable[[str, str], None]
 class Authenticator:
     """The ZAP handler of both listeners. Reactor thread only."""
 
-    def __init__(self, handler: "zmq.Socket[bytes]", keys: KeyRing) -> None:
+    def __init__(self, handler: zmq.Socket[bytes], keys: KeyRing) -> None:
         """Bind `handler`, a REP socket in the listeners' context."""
         self.socket = handler
         self._keys = keys
@@ -55,7 +55,7 @@ class Authenticator:
         self._secret_key = z85.encode(bytes.fromhex(keys.credentials.secret_key))
         handler.bind("inproc://zeromq.zap.01")
 
-    def protect(self, listener: "zmq.Socket[bytes]", name: str) -> None:
+    def protect(self, listener: zmq.Socket[bytes], name: str) -> None:
         """Make a listener require an accepted key. Call this before binding it.
 
         Raises:

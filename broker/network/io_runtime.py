@@ -4,16 +4,13 @@
 """
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from ringlog.broker.network.reactor import Reactor
 from ringlog.broker.runtime.flusher import Flusher
-from ringlog.broker.runtime.interface import J
+from ringlog.broker.runtime.interface import FlushJob
 from ringlog.broker.runtime.synced_writer import SyncedWriter
 from ringlog.broker.runtime.workers import Workers
 from ringlog.storage.types import TopicPartition
-
-T = TypeVar("T")
 
 
 class IoRuntime:
@@ -40,7 +37,7 @@ class IoRuntime:
         """Set the flusher, which can only be created after the durable marks are opened."""
         self._flusher = flusher
 
-    def flush(
+    def flush[J: FlushJob](
         self,
         partition: TopicPartition,
         job: J,
@@ -52,7 +49,7 @@ class IoRuntime:
         assert self._flusher is not None, "the flusher must be attached before the core is created"
         self._flusher.submit(partition, job, on_done, sync=sync)
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Call `fn` on a worker, then pass its result or error to `on_done`."""

@@ -253,7 +253,7 @@ class PeerLink:
         self._dealer = self._monitor = None
 
 
-def set_options(sock: "zmq.Socket[bytes]", config: BrokerConfig) -> None:
+def set_options(sock: zmq.Socket[bytes], config: BrokerConfig) -> None:
     """Set the socket options that all broker-to-broker sockets share."""
     heartbeat_ms = config.peer_heartbeat_interval_ms
     for option, value in (

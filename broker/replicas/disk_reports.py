@@ -121,12 +121,7 @@ class DiskReports:
     def lacking_bytes(self, broker_id: int) -> int:
         """Return how much a broker reports that it must free to have twice its reserve."""
         row = self._reports().get(broker_id)
-        if row is None:
-            return 0
-        if row.leader_epoch >= 0:
-            return row.leader_epoch
-        # Release 0.12.0 reports only its free space, which can be a fifth below the true value.
-        return max(int(row.error is not None), self._space.reserve_bytes * 4 // 5 - row.size_bytes)
+        return 0 if row is None else row.leader_epoch
 
     def _reports(self) -> Mapping[int, ReplicaState]:
         return self._gossip.states_of(NO_TOPIC).get(WHOLE_TOPIC, {})

@@ -11,15 +11,11 @@ own timers for deadlines.
 import heapq
 from collections.abc import Hashable, Iterable
 from itertools import count
-from typing import Generic, TypeVar
 
 from ringlog.storage.types import Position
 
-W = TypeVar("W")
-K = TypeVar("K", bound=Hashable)
 
-
-class CommitWaits(Generic[W]):
+class CommitWaits[W]:
     """The waits for log positions of one partition, ordered by position and then by arrival."""
 
     __slots__ = ("_arrival", "heap")
@@ -51,7 +47,7 @@ class CommitWaits(Generic[W]):
         return drained
 
 
-class ByteWait(Generic[K, W]):
+class ByteWait[K: Hashable, W]:
     """A wait for bytes from several partitions, as returned by `ByteWaits.add`."""
 
     __slots__ = ("is_request", "keys", "missing_bytes", "wait")
@@ -65,7 +61,7 @@ class ByteWait(Generic[K, W]):
         self.missing_bytes = missing_bytes
 
 
-class ByteWaits(Generic[K, W]):
+class ByteWaits[K: Hashable, W]:
     """Long polls that each wait for a minimum number of bytes across their partitions."""
 
     __slots__ = ("_by_key", "_count")

@@ -4,12 +4,10 @@ Such a coroutine may await only a `Pending`, whose `complete` is the callback of
 """
 
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, Generic, TypeVar, cast
-
-T = TypeVar("T")
+from typing import Any, cast
 
 
-class Pending(Generic[T]):
+class Pending[T]:
     """A result that a coroutine can await. Reactor thread only."""
 
     __slots__ = ("_error", "_value", "done", "on_done")
@@ -34,7 +32,7 @@ class Pending(Generic[T]):
             raise self._error
         return cast("T", self._value)
 
-    def __await__(self) -> Generator["Pending[T]", None, T]:
+    def __await__(self) -> Generator[Pending[T], None, T]:
         if not self.done:
             yield self
         return self.result()

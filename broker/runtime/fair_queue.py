@@ -14,12 +14,10 @@ worker. This queue stops one connection from monopolizing the workers (see RFC 9
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import Busy
-
-T = TypeVar("T")
 
 JOBS_PER_THREAD = 2
 """One running job and one queued, so that a worker does not idle until the reactor reacts."""
@@ -45,7 +43,7 @@ class FairQueue:
         """Return True if a job for this request could not start immediately."""
         return not self._free or bool(self._ready) or reply.sender in self._waiting
 
-    def run(
+    def run[T](
         self,
         reply: Reply,
         make: Callable[[], Callable[[], T]],

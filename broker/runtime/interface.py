@@ -11,7 +11,7 @@ implements the same protocols on virtual time.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.messages import ApiKey, Message
@@ -21,9 +21,6 @@ from ringlog.storage.types import Buffer, TopicPartition
 
 if TYPE_CHECKING:
     from ringlog.archive.stores import ObjectStore
-
-T = TypeVar("T")
-J = TypeVar("J", bound="FlushJob")
 
 
 class Reply(Protocol):
@@ -108,7 +105,7 @@ class Runtime(Protocol):
     def monotonic_ms(self) -> int:
         """Return the monotonic time in milliseconds. Use only for deadlines."""
 
-    def flush(
+    def flush[J: FlushJob](
         self,
         partition: TopicPartition,
         job: J,
@@ -132,7 +129,7 @@ class Runtime(Protocol):
     ) -> None:
         """Write durably without waiting for other disk work, then call `on_done(error)`."""
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Call `fn` on a worker, then `on_done(result, None)` or `on_done(None, error)`."""
@@ -158,10 +155,10 @@ class StoreAccess(Protocol):
     """The object store, and the threads that may wait for it."""
 
     @property
-    def objects(self) -> "ObjectStore":
+    def objects(self) -> ObjectStore:
         """The store. Its methods block, so call them only through `run`."""
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Do as `Runtime.run`, but at once and on no worker. The caller limits its jobs."""

@@ -1,15 +1,11 @@
 """A small LRU cache for values that are expensive to compute."""
 
 from collections.abc import Callable
-from typing import Generic, TypeVar
 
 MAX_ENTRIES = 100
 
-G = TypeVar("G")
-V = TypeVar("V")
 
-
-class Memo(Generic[G, V]):
+class Memo[G, V]:
     """An LRU cache of values, each stored with the inputs it was computed from.
 
     Callers must not mutate the inputs or the values.

@@ -69,10 +69,6 @@ class Throttle:
         rate = self.rate()
         return max(0, ceil(1000 * (self._debt_bytes + self.waiting_bytes) / rate)) if rate else 0
 
-    def is_waiting(self, sender: bytes) -> bool:
-        """Return True if a request of this connection is waiting."""
-        return sender in self._waiting
-
     def charge(self, size_bytes: int) -> None:
         """Count bytes whose number was not known when their request passed."""
         self._pay()

@@ -4,12 +4,9 @@ import queue
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from ringlog.archive.stores import ObjectStore
 from ringlog.broker.runtime.workers import Post
-
-T = TypeVar("T")
 
 
 class StoreThreads:
@@ -24,7 +21,7 @@ class StoreThreads:
         self._closing = threading.Lock()
         self._is_closed = False
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Call `fn` on a thread, then post `on_done(result, None)` or `on_done(None, error)`."""

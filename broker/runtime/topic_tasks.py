@@ -7,12 +7,10 @@ all other work. These helpers limit how many jobs are in the pool at a time.
 from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ringlog.broker.runtime.fair_queue import JOBS_PER_THREAD
 from ringlog.broker.runtime.interface import Runtime
-
-T = TypeVar("T")
 
 SLICE = 16
 """Number of partitions per worker job. Each partition needs a few flushes."""
@@ -32,7 +30,7 @@ class TopicQueues:
         self._free = JOBS_PER_THREAD * threads
         self._queues: OrderedDict[str, deque[tuple[Callable[[], Any], _OnDone]]] = OrderedDict()
 
-    def run(
+    def run[T](
         self, topic: str, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Like `Runtime.run`, but wait in the queue of `topic` first."""
@@ -66,7 +64,7 @@ class SerialQueue:
         self._jobs: deque[tuple[Callable[[], Any], _OnDone]] = deque()
         self._is_running = False
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Like `Runtime.run`, but wait for the earlier jobs first."""
@@ -95,7 +93,7 @@ class SerialQueue:
             self._runtime.run(work, done)
 
 
-def run_in_slices(
+def run_in_slices[T](
     shell: Runtime,
     items: Sequence[T],
     fn: Callable[[T], None],

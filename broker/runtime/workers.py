@@ -6,9 +6,6 @@ fail with `WorkersClosed`.
 
 import concurrent.futures
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 Post = Callable[[Callable[[], None]], None]
 """A function that schedules a callback on the reactor thread."""
@@ -26,7 +23,7 @@ class Workers:
         self._closing = False
         self._pool = concurrent.futures.ThreadPoolExecutor(threads, "ringlog-worker")
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Call `fn` on a worker, then post `on_done(result, None)` or `on_done(None, error)`."""

@@ -119,7 +119,7 @@ class ScheduleService:
         if self.schedulers:
             self._timer = runtime.call_at(runtime.monotonic_ms() + CHECK_MS, self._check)
 
-    def _start(self, partition: Partition) -> "Scheduler":
+    def _start(self, partition: Partition) -> Scheduler:
         # Imported here, so that a broker without scheduled records does not load SQLite.
         from ringlog.broker.scheduled.scheduler import Scheduler, Services
 

@@ -24,7 +24,7 @@ from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.rights import Need
 from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized, reworded
-from ringlog.client.group.failures.pause import FAILING_HINT, PAUSE_HINT
+from ringlog.client.group.failures.hints import FAILING_HINT, PAUSE_HINT
 from ringlog.client.group_info import for_group
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import cluster as c
@@ -38,13 +38,14 @@ from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_name_for_broker
+from ringlog.client.protocol.rates import PermitRequest
 from ringlog.client.protocol.record_counts import (
     CountRecordsRequest,
     CountRecordsResponse,
     RecordCount,
 )
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
-from ringlog.client.protocol.retention import SlowestGroupsRequest
+from ringlog.client.protocol.retention import CheckAlterationRequest, SlowestGroupsRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.client.runtime.credentials import BROKER
 from ringlog.registry.access import Operation, Resource
@@ -147,6 +148,14 @@ def _new_group(request: ga.AlterGroupRequest, _state: RegistryState) -> Need | N
     return Need(READ, GROUP, request.group_id) if request == plain else None
 
 
+def _new_outputs(request: ga.ResetGroupRequest) -> list[Need]:
+    return [Need(DESCRIBE, TOPIC, name) for name, _, _ in request.new_outputs]
+
+
+def _only_waits(request: ga.PauseGroupRequest, _state: RegistryState) -> Need | None:
+    return Need(DESCRIBE, GROUP, request.group_id) if request.action == ga.AWAIT_QUIET else None
+
+
 def _copied_owner(request: g.PrepareGroupRequest) -> list[Need]:
     return [] if request.copy_of is None else [Need(ALTER, CLUSTER)]
 
@@ -180,11 +189,14 @@ def _visible_groups(response: ga.ListGroupsResponse, sees: Sees, _user: str) -> 
             row,
             topics=[name for name in row.topics if sees(TOPIC, name)],
             outputs=tuple(name for name in row.outputs if sees(TOPIC, name)),
+            new_outputs=tuple(one for one in row.new_outputs if sees(TOPIC, one[0])),
         )
         for row in response.groups
         if sees(GROUP, row.group_id)
     ]
-    return replace(response, groups=rows)
+    hidden = [row for row in response.groups if not sees(GROUP, row.group_id)]
+    topics = {name for row in hidden for name in row.topics if sees(TOPIC, name)}
+    return replace(response, groups=rows, hidden_topics=tuple(sorted(topics)))
 
 
 def _visible_group(response: ga.DescribeGroupResponse, sees: Sees, _user: str) -> m.Message:
@@ -268,6 +280,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.CreateTopicRequest: Permission([topic(CREATE, "name")], changes=True),
     m.DeleteTopicRequest: Permission([topic(DELETE, "name")], changes=True),
     m.DescribeTopicRequest: Permission([topic(DESCRIBE, "name")]),
+    CheckAlterationRequest: Permission([topic(DESCRIBE, "name")]),
     m.AlterTopicRequest: Permission([topic(ALTER, "name")], changes=True),
     m.AddPartitionsRequest: Permission([topic(ALTER, "name")], changes=True),
     m.DeleteRecordsRequest: Permission([topic(DELETE)], changes=True, lesser=_purge),
@@ -283,6 +296,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     g.GroupHeartbeatRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
     g.SettleRequest: Permission([group(READ)], changes=_finishes_dead_letters),
     g.AcquireRequest: Permission([group(READ)], waits=True),
+    PermitRequest: Permission([group(READ)]),
     g.CommitOffsetsRequest: Permission(
         [group(READ), partitions(READ)], changes=_finishes_dead_letters
     ),
@@ -292,8 +306,10 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     ga.AlterGroupRequest: Permission(
         [group(ALTER), _dead_letter_topic], changes=True, lesser=_new_group
     ),
-    ga.ResetGroupRequest: Permission([group(READ), topic(READ)], changes=True),
-    ga.PauseGroupRequest: Permission([group(ALTER)], changes=lambda r: r.action != ga.AWAIT_QUIET),
+    ga.ResetGroupRequest: Permission([group(READ), topic(READ), _new_outputs], changes=True),
+    ga.PauseGroupRequest: Permission(
+        [group(ALTER)], changes=lambda r: r.action != ga.AWAIT_QUIET, lesser=_only_waits
+    ),
     ga.DeleteGroupRequest: Permission([group(DELETE)], changes=True),
     ga.ForgetTopicRequest: Permission([group(DELETE)], changes=True),
     ga.RedriveRequest: Permission(

@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 from ringlog.archive.archive import Archive, StoreFailed
 from ringlog.archive.history_reader import HistoryDamaged, HistoryReader, PartitionHistory
@@ -13,8 +12,6 @@ from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import MAX_CAUSE, BackupRequest, accept_hint
 from ringlog.client.protocol.struct import Message
 from ringlog.storage.errors import StorageError
-
-T = TypeVar("T")
 
 REPORT_TIMEOUT_MS = 10_000
 FAILURE_SHOWN_MS = 60_000
@@ -46,7 +43,7 @@ class HistoryAccess:
         self._failures: dict[str, tuple[int, str]] = {}
         """For each topic whose last job found the store unavailable, the time and the cause."""
 
-    def run(
+    def run[T](
         self,
         partition: Partition,
         job: Callable[[PartitionHistory], T],

@@ -3,7 +3,7 @@
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ringlog.archive.history_reader import PartitionHistory
 from ringlog.broker.replicas.partition import Partition
@@ -11,8 +11,6 @@ from ringlog.broker.runtime.coroutines import Pending
 from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.broker.tiering.access import HistoryAccess
 from ringlog.broker.tiering.reads import slow_store
-
-T = TypeVar("T")
 
 MAX_RUNNING = 4
 MAX_QUEUED = 20_000
@@ -38,7 +36,7 @@ class HistorySearches:
         self._has_progressed = False
         """Set by the searches' threads."""
 
-    def run(self, partition: Partition, job: Callable[[PartitionHistory], T]) -> Pending[T]:
+    def run[T](self, partition: Partition, job: Callable[[PartitionHistory], T]) -> Pending[T]:
         """Queue a function of `archive.history_search`. Awaiting it can raise BrokerError."""
         if len(self._queued) >= MAX_QUEUED:
             raise slow_store(partition)

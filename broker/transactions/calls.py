@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.replicas.manager import PartitionManager
@@ -20,8 +20,6 @@ from ringlog.client.protocol.transactions import (
     WriteMarkerRequest,
 )
 
-T = TypeVar("T")
-
 REQUEST_TIMEOUT_MS = 4_500
 
 Serve = Callable[[Any, str], Coroutine[Any, None, Message]]
@@ -32,7 +30,7 @@ OnDone = Callable[[BrokerError | None], None]
 _log = logging.getLogger(__name__)
 
 
-def spawn(coroutine: Coroutine[Any, None, T]) -> Pending[T]:
+def spawn[T](coroutine: Coroutine[Any, None, T]) -> Pending[T]:
     """Start a coroutine. Awaiting the result returns its value or raises a BrokerError."""
     pending: Pending[T] = Pending()
 

@@ -14,7 +14,6 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -47,8 +46,6 @@ from ringlog.client.protocol.transactions import (
     Participant,
 )
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
-
-T = TypeVar("T")
 
 MAX_IDS = 10_000
 """The most ids in one partition. Beyond it, the id that has been idle longest is forgotten."""
@@ -358,7 +355,7 @@ class TransactionCoordinator:
 
     # -- state changes ---------------------------------------------------------------------
 
-    async def _confirmed(self, step: Callable[[], T]) -> T:
+    async def _confirmed[T](self, step: Callable[[], T]) -> T:
         """Run a step, and report its result or refusal once it is known to be current."""
         try:
             result = step()

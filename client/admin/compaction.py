@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from itertools import batched
 
 import msgspec
 
@@ -88,8 +89,7 @@ def _ask(
 ) -> Steps[dict[int, CompactResponse]]:
     """Send a request for each partition in `ends`, with the given end offset."""
     found, numbers = {}, list(ends)
-    for start in range(0, len(numbers), _AT_ONCE):
-        chunk = numbers[start : start + _AT_ONCE]
+    for chunk in batched(numbers, _AT_ONCE, strict=False):
         bodies = [
             CompactRequest(topic.name, topic.topic_uuid, one, ends[one], wait_ms) for one in chunk
         ]

@@ -38,8 +38,7 @@ def find_refusal(
     )
     if has_left or isinstance(response.error, UnknownGroup):
         return UnknownGroup(
-            f"nothing was sent, because nobody would get the records: group {group_id!r} "
-            + (f"no longer reads {topic}" if has_left else "does not exist"),
+            f"nothing was sent, because {no_reader(group_id, topic, has_left=has_left)}",
             hint=f"send them to every group that reads {topic} with --all-groups "
             "(only_this_group=False), or discard them",
         )
@@ -54,6 +53,12 @@ def find_refusal(
             hint=f"have them {_FILTER}, and add --force (force=True)",
         )
     return None
+
+
+def no_reader(group_id: str, topic: str, *, has_left: bool) -> str:
+    """Say why the copies for a group that has left a topic, or was deleted, reach nobody."""
+    why = f"no longer reads {topic}" if has_left else "does not exist"
+    return f"nobody would get the records: group {group_id!r} {why}"
 
 
 def _kafka_groups(groups: Iterable[GroupListing], topic: str, group_id: str) -> str:

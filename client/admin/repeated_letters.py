@@ -40,6 +40,15 @@ def failed_record(letter: DeadLetter) -> Record:
     )
 
 
+def record_identity(letter: DeadLetter) -> bytes:
+    """Return a hash that is the same for all dead letters of one record of a partition."""
+    record = failed_record(letter)
+    # The content counts too: a topic that was recreated and loaded again can have another record
+    # with the same offset and timestamp.
+    identity = [first_appearance(record), record.key, original_value_hash(letter)]
+    return hashlib.blake2b(msgspec.json.encode(identity), digest_size=16).digest()
+
+
 class RepeatedLetters:
     """The pending dead letters of one partition, by their offsets in the dead-letter topic."""
 
@@ -53,14 +62,8 @@ class RepeatedLetters:
 
     def add(self, letter: DeadLetter) -> None:
         """Note a pending dead letter. Call this in offset order."""
-        record = failed_record(letter)
-        # The content counts too: a topic that was recreated and loaded again can have another
-        # record with the same offset and timestamp.
-        identity = msgspec.json.encode(
-            [first_appearance(record), record.key, original_value_hash(letter)]
-        )
         offset = letter.record.offset
-        first = self._first.setdefault(hashlib.blake2b(identity, digest_size=16).digest(), offset)
+        first = self._first.setdefault(record_identity(letter), offset)
         if first != offset:
             self._repeats[offset] = self._repeats.setdefault(first, [first])
             self._repeats[offset].append(offset)

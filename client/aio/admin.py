@@ -11,7 +11,7 @@ import sys
 import types
 import warnings
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Concatenate, Self
 
 from ringlog.client import kafka_names
 from ringlog.client.admin.operations import AdminCalls
@@ -26,13 +26,10 @@ from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _async_method(
+def _async_method[**P, T](
     method: Callable[Concatenate[Admin, P], T],
-) -> Callable[Concatenate["AsyncAdmin", P], Coroutine[Any, Any, T]]:
+) -> Callable[Concatenate[AsyncAdmin, P], Coroutine[Any, Any, T]]:
     """Make the coroutine version of an `Admin` method, with its signature, types and docstring.
 
     The arguments are passed unchanged to the `AdminCalls` operation of the same name, which must
@@ -40,8 +37,8 @@ def _async_method(
     """
     name = method.__name__
 
-    @functools.wraps(method, assigned=("__name__", "__doc__", "__annotations__"))
-    async def call(self: "AsyncAdmin", /, *args: P.args, **kwargs: P.kwargs) -> T:
+    @functools.wraps(method, assigned=("__name__", "__doc__", "__annotate__"))
+    async def call(self: AsyncAdmin, /, *args: P.args, **kwargs: P.kwargs) -> T:
         result: T = await self._run(getattr(self._calls, name)(*args, **kwargs))
         return result
 
@@ -133,6 +130,8 @@ class AsyncAdmin(NotCopyable):
     list_topics = _async_method(Admin.list_topics)
     describe_topic = _async_method(Admin.describe_topic)
     count_records = _async_method(Admin.count_records)
+    count_losses = _async_method(Admin.count_losses)
+    preview_alter = _async_method(Admin.preview_alter)
     alter_topic = _async_method(Admin.alter_topic)
     delete_topic = _async_method(Admin.delete_topic)
     add_partitions = _async_method(Admin.add_partitions)
@@ -196,5 +195,5 @@ class AsyncAdmin(NotCopyable):
     check_password = _async_method(Admin.check_password)
     list_acls = _async_method(Admin.list_acls)
 
-    async def _run(self, call: Steps[T]) -> T:
+    async def _run[T](self, call: Steps[T]) -> T:
         return await run(self._client, None, call)

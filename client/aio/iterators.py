@@ -8,14 +8,12 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from types import AsyncGeneratorType
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 
-T = TypeVar("T")
 
-
-class GeneratorMethods(AsyncGenerator[T]):
+class GeneratorMethods[T](AsyncGenerator[T]):
     """Derives `asend` and `athrow` from a subclass's `__anext__` and `aclose`."""
 
     @property  # type: ignore[misc]  # object declares it as writable
@@ -38,7 +36,7 @@ async def _unstarted() -> AsyncGenerator[Any]:
     yield
 
 
-class Repeating(GeneratorMethods[T]):
+class Repeating[T](GeneratorMethods[T]):
     """Calls a function for each item, until it raises StopAsyncIteration.
 
     The function must lose nothing when it is cancelled.
@@ -59,7 +57,7 @@ async def _stop() -> NoReturn:
     raise StopAsyncIteration
 
 
-class Shielded(GeneratorMethods[T]):
+class Shielded[T](GeneratorMethods[T]):
     """Yields the items of a generator's iterables. The generator runs in a task of its own.
 
     If `anext` is cancelled, that task goes on, and the next `anext` waits for it again. If the
@@ -112,7 +110,7 @@ class Shielded(GeneratorMethods[T]):
         await self._source.aclose()
 
 
-async def _advance(source: AsyncIterator[T]) -> T | BaseException | None:
+async def _advance[T](source: AsyncIterator[T]) -> T | BaseException | None:
     """Return an error instead of raising it, since nobody may be waiting for this task."""
     try:
         return await anext(source, None)

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from ringlog.client.aio.waiting import WaiterSet
 from ringlog.client.network.engine import RequestSpec, monotonic_ms
-from ringlog.client.network.operations import Operation, RunCallback, SendRequests, T, WaitUntil
+from ringlog.client.network.operations import Operation, RunCallback, SendRequests, WaitUntil
 from ringlog.client.network.requests import Response
 from ringlog.client.runtime.config import check_callback_result
 from ringlog.client.runtime.signal_safe import Monitor
@@ -63,7 +63,7 @@ class AsyncMonitor(Monitor):
         raise AssertionError(f"a blocking wait of {timeout} s would stall the event loop")
 
 
-async def run(client: AsyncCaller, changed: AsyncMonitor | None, waits: Operation[T]) -> T:
+async def run[T](client: AsyncCaller, changed: AsyncMonitor | None, waits: Operation[T]) -> T:
     """Run an operation and return its result. `changed` may be None if it only sends requests."""
     try:
         step = next(waits)

@@ -7,14 +7,15 @@ It keeps its state outside the coroutine, so a cancelled `anext` loses nothing (
 
 import asyncio
 import sys
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Iterator
 from itertools import repeat, starmap
 from typing import TYPE_CHECKING
 
 from ringlog.client.aio.iterators import GeneratorMethods
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 from ringlog.client.consumer.group_operations import Group
-from ringlog.client.consumer.iterations import Iteration, LoopStart, is_raising
+from ringlog.client.consumer.loops import Iteration
 from ringlog.client.consumer.time_slices import time_slice
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
@@ -23,35 +24,16 @@ from ringlog.client.runtime import forks
 if TYPE_CHECKING:
     from ringlog.client.aio.consumer import AsyncConsumer
 
-_TaskLoop = Iteration[asyncio.Task[object]]
-
-
-class _ExitWatch:
-    """Notes a loop that an exception has ended, when the loop drops its iterator.
-
-    Python ignores a Ctrl-C in `__del__`, so only the iterators that need this object have it.
-    """
-
-    def __init__(self, group: Group, loop: _TaskLoop, loop_start: LoopStart) -> None:
-        self._group = group
-        self._loop = loop
-        self._loop_start = loop_start
-
-    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
-        if not is_finalizing() and is_raising(self._loop_start):
-            self._group.unprocessed.failed.append(self._loop)
-
 
 class RecordIterator(GeneratorMethods[Record]):
     """Yields a consumer's records until it is closed."""
 
-    def __init__(self, consumer: "AsyncConsumer", loop_start: LoopStart | None) -> None:
+    def __init__(self, consumer: AsyncConsumer) -> None:
         self._consumer = consumer
-        self._loop_start = loop_start
         self._group = consumer._group
         self._ready: Iterator[Record] = iter(())
         """The records that can be delivered without waiting or yielding to the event loop."""
-        self._loop: _TaskLoop | None = None
+        self._loop: Iteration | None = None
         self._acks_after = False
         self._is_over = False
         self._next_yield_s = clock_s() + YIELD_INTERVAL_S
@@ -78,7 +60,7 @@ class RecordIterator(GeneratorMethods[Record]):
         if group is not None and self._loop is None:
             self._begin(group)
         if self._loop is not None:
-            self._loop.last_record = None  # an exception from the wait is not its failure
+            self._loop.last_record = None  # an exception from the wait does not leave it
         forks.notice()
         if clock_s() >= self._next_yield_s:
             self._next_yield_s = await consumer._client.yield_to_loop()
@@ -86,8 +68,10 @@ class RecordIterator(GeneratorMethods[Record]):
             await consumer._run(consumer._poller.report())
         elif not consumer._prefetched or self._session_left_ns() <= 0:
             self._next_yield_s = await consumer._client.yield_to_loop()
-            if not await consumer._run(consumer._do_fill()):
+            if not await consumer._run(consumer._do_fill(asyncio.current_task())):
                 return False
+        if self._loop is not None:
+            self._loop.since_ms = monotonic_ms()
         if not self._is_over:  # another task may have called `aclose`
             queued = starmap(consumer._prefetched.pop, repeat(()))
             left_ns = min(int((self._next_yield_s - clock_s()) * 1e9), self._session_left_ns())
@@ -101,21 +85,15 @@ class RecordIterator(GeneratorMethods[Record]):
         return self._group.core.member.session_left_ms(monotonic_ms()) * 1_000_000
 
     def _begin(self, group: Group) -> None:
-        loop = current_task_loop()
-        self._consumer._begin_loop(group, loop)
+        loop = Iteration(asyncio.current_task(), weakref.ref(self))
+        self._consumer._begin_loop(group, loop.runner())
+        group.loops.unfinished[loop] = None
         self._loop, self._acks_after = loop, group.acks_after
-        if self._loop_start is not None:
-            self._exit_watch = _ExitWatch(group, loop, self._loop_start)
 
     async def aclose(self) -> None:
         """End the iteration."""
         self._is_over = True
         self._acks_after = False
         self._ready = iter(())
-
-
-def current_task_loop() -> _TaskLoop:
-    """Return a new iteration that is abandoned when the current task ends."""
-    task = asyncio.current_task()
-    assert task is not None, "a coroutine always runs in a task"
-    return Iteration(task, lambda task: not task.done())
+        if self._loop is not None:
+            self._loop.leave()

@@ -9,11 +9,9 @@ import contextlib
 import threading
 from collections.abc import Callable, Collection
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from ringlog.client.clock import is_frozen
-
-F = TypeVar("F", bound=asyncio.Future[Any])
 
 
 class _ThreadTimer:
@@ -93,7 +91,7 @@ async def sleep(delay_s: float) -> None:
         await asyncio.sleep(delay_s)
 
 
-async def wait(
+async def wait[F: asyncio.Future[Any]](
     futures: Collection[F], timeout_s: float | None, return_when: str = asyncio.ALL_COMPLETED
 ) -> set[F]:
     """Do what `asyncio.wait` does, and return the futures that are not done."""

@@ -10,13 +10,10 @@ import os
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
-from typing import TypeVar
 
 from ringlog.client.aio import timers
 from ringlog.client.clock import monotonic
 from ringlog.client.runtime.future import Completion
-
-T = TypeVar("T")
 
 clock_s = monotonic
 
@@ -156,13 +153,13 @@ async def wait_until_readable(descriptors: Sequence[int], timeout_ms: int) -> No
             os.close(copy)
 
 
-def suppress_destroy_warning(task: "asyncio.Task[T]") -> "asyncio.Task[T]":
+def suppress_destroy_warning[T](task: asyncio.Task[T]) -> asyncio.Task[T]:
     """Suppress "Task was destroyed but it is pending" for a task that is internal to the client."""
     task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 as `gather` does
     return task
 
 
-def started_coroutine(work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
+def started_coroutine[T](work: Callable[[], Awaitable[T]]) -> Coroutine[object, None, T]:
     """Return an already started coroutine that awaits `work()` when a task runs it.
 
     The coroutine has taken one empty step. This avoids a "never awaited" warning if the loop is
@@ -179,7 +176,7 @@ def started_coroutine(work: Callable[[], Awaitable[T]]) -> Coroutine[object, Non
     return coroutine
 
 
-def cancel_task(task: "asyncio.Task[T]") -> None:
+def cancel_task[T](task: asyncio.Task[T]) -> None:
     """Cancel an internal task. If its loop is closed, close its coroutine directly instead."""
     if not task.get_loop().is_closed():
         task.cancel()
@@ -189,7 +186,7 @@ def cancel_task(task: "asyncio.Task[T]") -> None:
             coroutine.close()
 
 
-def run_in_thread(
+def run_in_thread[T](
     loop: asyncio.AbstractEventLoop, call: Callable[[], T], *, daemon: bool
 ) -> asyncio.Future[T]:
     """Run a blocking call in a new thread, and return a future for its result.

@@ -27,20 +27,34 @@ import types
 import weakref
 from collections.abc import Callable, Sequence
 
-from ringlog.client.consumer.iterations import LOOP_EXITED, has_ended
-from ringlog.client.errors import RinglogError
+from ringlog.client.consumer.loops import LOOP_EXITED, Loops
+from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.ack_timeout import latest_deadline_ms
-from ringlog.client.group.failure_reasons import reason_of
+from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
+from ringlog.client.group.failure_reasons import text_of, traceback_of
+from ringlog.client.group.failures.causes import OUTAGES, Cause, diagnose
+from ringlog.client.group.failures.failed_call import (
+    GROUP_BACKOFF,
+    FailedCall,
+    Source,
+    is_last_attempt,
+)
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import MAX_ATTEMPTS
 from ringlog.client.network import shutdown
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
+from ringlog.client.runtime.green import has_ended
 
 log = logging.getLogger("ringlog.client")
 
+HOW_TO_COMMIT = (
+    "name what is done: commit(records), or commit({partition: offset}); commit([]) only waits "
+    "until the acks are stored"
+)
+_UNDECODABLE = "the record could not be deserialized and was not acknowledged"
 _HINT = (
     "find out why the thread or task ended; the next poll() rejoins, and a `with` block closes "
     "the consumer promptly"
@@ -123,10 +137,7 @@ class PollLiveness:
 
     @property
     def _has_ended(self) -> bool:
-        last = self._last
-        thread = None if last is None else last()
-        # The dummy thread of a greenlet overrides `is_alive` to raise once it has ended.
-        return last is not None and (thread is None or not threading.Thread.is_alive(thread))
+        return self._last is not None and has_ended(self._last())
 
     @property
     def end_reason(self) -> str | None:
@@ -154,7 +165,7 @@ class PollLiveness:
 
     def failure_reason(
         self, error_at_creation: BaseException | None, *, is_dropped: bool
-    ) -> str | None:
+    ) -> Exception | str | None:
         """Return the application failure that is closing the consumer, or None.
 
         Args:
@@ -165,15 +176,17 @@ class PollLiveness:
         if is_dropped:
             return self.end_reason
         error = shutdown.current_exception(of_main=self.is_main_last)
+        if isinstance(error, InvalidArgument) and error.hint == HOW_TO_COMMIT:
+            error = error.__context__  # no record is at fault, but `finally` may hide an error
         if isinstance(error, GeneratorExit):
             return LOOP_EXITED  # the code that consumed the generator may have failed
         if isinstance(error, SystemExit):
             # With `sys.exit` in an `except` block, the caught exception is the real cause.
             error = error.__context__
         is_older = error is error_at_creation
-        return reason_of(error) if isinstance(error, Exception) and not is_older else None
+        return error if isinstance(error, Exception) and not is_older else None
 
-    def leave(self, reason: str | None) -> None:
+    def leave(self, reason: Exception | str | None, loops: Loops) -> None:
         """Take back unfinished records. With a `reason`, fail the one being processed.
 
         Records that handlers of `run` still hold never fail here, since a handler's error is a
@@ -187,7 +200,7 @@ class PollLiveness:
             core.member.fail()
         _warn_of_unfinished([one for one in in_progress if core.in_flight.late_ms(one) is not None])
         core.take_back(in_progress)
-        abandon_records(core, self._prefetched, reason)
+        abandon_records(core, self._prefetched, reason, loops)
 
     # -- Called on the I/O thread ------------------------------------------------------------
 
@@ -242,22 +255,71 @@ class PollLiveness:
         log.warning("group %s: this member is leaving: %s; %s", core.member.group_id, why, hint)
 
 
-def abandon_records(core: GroupCore, prefetched: PrefetchQueue, reason: str | None) -> bool:
-    """Take back the prefetched records of an application that has stopped.
+def abandon_records(
+    core: GroupCore,
+    prefetched: PrefetchQueue,
+    reason: Exception | str | None,
+    loops: Loops | None = None,
+) -> bool:
+    """Take back the prefetched records of an application that has stopped, and fail the cause.
 
-    If it stopped because of an error (`reason`), the record being processed is charged an attempt.
-    If that record is unknown, the coordinator isolates the suspects as after a crash.
-
-    Returns:
-        False if the failed record is unknown.
+    An exception fails the current record, or else the oldest unanswered one. In a batch, that is a
+    guess. So unless it is an outage, or a loop has failed at its first try, the member leaves as
+    after a crash instead, and the result is False. The group then charges the oldest record one
+    attempt, never its last, and isolation finds the poison record.
     """
+    in_flight = core.in_flight
     core.take_back(prefetched.drop(core.partitions.keys()))
-    is_known = core.in_flight.fail_current(
-        reason, core.member.group_settings.max_attempts or MAX_ATTEMPTS
+    undecodable = [
+        (block, block.base)
+        for deliveries in in_flight.partitions.values()
+        for block in deliveries.blocks
+        if block.is_undecodable and OPEN in block.marks and not block.is_error_pending
+    ]
+    for place in undecodable:
+        _fail_stopped(core, *place, reason or _UNDECODABLE)
+    if undecodable or reason is None:
+        return True
+    current, unreached = (None, set()) if loops is None else loops.position()
+    suspects = [one for one in in_flight.unanswered() if one not in unreached]
+    if not suspects:
+        return True
+    block, offset = current if current is not None and current in suspects else suspects[0]
+    is_current = (block, offset) == current
+    if len(suspects) == 1 and (is_current or not block.poll_batch or block.poll_batch.is_single):
+        _fail_stopped(core, block, offset, reason)
+        return True
+    settings = core.member.group_settings
+    if isinstance(reason, Exception) and not is_last_attempt(block.record_at(offset), settings):
+        is_first_try = is_current and all(one.attempt == 1 for one, _ in suspects)
+        cause, _ = diagnose(reason, core.failures.policy.config.outage_classes)
+        if is_first_try or cause in OUTAGES:
+            _fail_stopped(core, block, offset, reason)
+            return True
+    core.member.fail()
+    return False
+
+
+def _fail_stopped(core: GroupCore, block: Block, offset: int, reason: Exception | str) -> None:
+    """Fail the record at which the application has stopped."""
+    max_attempts = core.member.group_settings.max_attempts or MAX_ATTEMPTS
+    error = reason if isinstance(reason, Exception) else None
+    cause, response = diagnose(error, core.failures.policy.config.outage_classes)
+    call = FailedCall(
+        [block.record_at(offset)],
+        Source.CONSUMER,
+        Cause.POSTPONED if cause is Cause.REJECTED else cause,  # only a handler's is a decision
+        text_of(reason),
+        traceback_of(reason),
+        delay_ms=0 if block.attempt < max_attempts else GROUP_BACKOFF,  # as after a crash
+        response=response,
+        error=error,
     )
-    if not is_known:
-        core.member.fail()
-    return is_known
+    now_ms = monotonic_ms()
+    if error is None:  # its thread has ended, and its ack timeout must not come first
+        core.failures.apply([core.failures.judge_one(call, now_ms)], now_ms)
+    else:
+        core.failures.fail(call, now_ms)
 
 
 def _warn_of_unfinished(records: Sequence[Record]) -> None:

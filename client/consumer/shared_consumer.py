@@ -50,6 +50,7 @@ class SharedConsumer(Consumer):
         group_id = None if config.group is None else config.group.group_id
         super()._begin(config, self._io.open(client.config, group_id), on_lost, changed)
         self._fetcher.uses_sessions = False
+        self._poller.deserializing.passes_chunked = True
         self._in_flight.timeouts.is_applications = False
 
     def next_record(self, timeout: float, min_leases: int) -> Record | None:

@@ -14,7 +14,6 @@ from operator import itemgetter
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group, all_groups
 from ringlog.client.consumer.handlers.scheduler import handling
-from ringlog.client.consumer.iterations import has_ended
 from ringlog.client.errors import InvalidArgument, TransactionAborted, UnusableSetUp
 from ringlog.client.group.abort_causes import Abort
 from ringlog.client.group.acks.in_flight_blocks import OPEN, OPEN_RUNS, Block
@@ -24,6 +23,7 @@ from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.transactions import HeldRecords, HoldAcksRequest
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import check_record
+from ringlog.client.runtime.green import has_ended
 from ringlog.storage.types import TopicPartition
 
 RANGES_PER_ROW = 1_000
@@ -36,7 +36,7 @@ _Offsets = dict[int, int]
 class TransactionInput:
     """The acks of one transaction, and what becomes of its records when it ends."""
 
-    def __init__(self, client: Driver, known: "weakref.WeakSet[Group]", most_ms: int) -> None:
+    def __init__(self, client: Driver, known: weakref.WeakSet[Group], most_ms: int) -> None:
         """Begin with no acks.
 
         Args:

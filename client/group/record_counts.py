@@ -36,7 +36,7 @@ class CountRequests:
         """`leaders` has the broker id for each row, or -1 if it is not to be asked about."""
         self.requests: list[tuple[AtBroker, CountRecordsRequest]] = []
         self.results: list[RecordCount | None] = [None] * len(rows)
-        """None where no leader has answered, as one of release 0.12.0 does not."""
+        """None where no leader has answered."""
         self._indexes: list[list[int]] = []
         by_leader: dict[int, list[int]] = {}
         for index, leader in enumerate(leaders):

@@ -91,12 +91,12 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
         others = self.file.copied - self.file.repeated if self.file else 0
         return self.rows - self.records - others
 
-    def after(self, rows: Sequence[bytes]) -> "Position":
+    def after(self, rows: Sequence[bytes]) -> Position:
         """Return the position after more rows. It does not depend on how they are grouped."""
         checksum = zlib.crc32(b"\n".join([*rows, b""]), self.checksum)
         return Position(rows=self.rows + len(rows), checksum=checksum)
 
-    def has_rows_of(self, other: "Position") -> bool:
+    def has_rows_of(self, other: Position) -> bool:
         """Return True if both positions follow the same rows."""
         return self.rows == other.rows and (not self.rows or self.checksum == other.checksum)
 

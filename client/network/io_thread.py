@@ -66,7 +66,7 @@ _GUARD_MS = 5_000
 
 INLINE_PROBE_S = 1.0
 
-_clients: "weakref.WeakSet[Client]" = weakref.WeakSet()
+_clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
 def _after_fork_in_child() -> None:

@@ -14,14 +14,12 @@ so that the operation can clean up.
 
 import types
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from ringlog.client.network.engine import RequestSpec, monotonic_ms
 from ringlog.client.network.requests import Response, Route
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime.config import check_callback_result
-
-T = TypeVar("T")
 
 
 class SendRequests(NamedTuple):
@@ -32,7 +30,7 @@ class SendRequests(NamedTuple):
     retry: bool = True
 
 
-Steps: TypeAlias = Generator[SendRequests, list[Response], T]
+type Steps[T] = Generator[SendRequests, list[Response], T]
 """An operation that only sends requests. It receives their responses and returns a `T`."""
 
 
@@ -103,7 +101,7 @@ class RunCallback(NamedTuple):
     call: Callable[[], object]
 
 
-Operation: TypeAlias = Generator[SendRequests | WaitUntil | RunCallback, Any, T]
+type Operation[T] = Generator[SendRequests | WaitUntil | RunCallback, Any, T]
 """An operation that may yield any action. It receives responses for `SendRequests`, else None."""
 
 
@@ -117,7 +115,7 @@ def is_interruption(error: BaseException | None) -> bool:
     return not isinstance(error, Exception | SystemExit | GeneratorExit | None)
 
 
-def run(client: Caller, changed: StateCondition | None, operation: Operation[T]) -> T:
+def run[T](client: Caller, changed: StateCondition | None, operation: Operation[T]) -> T:
     """Run an operation to completion. `changed` may be None if it never yields `WaitUntil`."""
     try:
         action = next(operation)

@@ -3,18 +3,21 @@
 The report is a file in the temporary folder, which exists only after a loss. Its name has the
 parent's id and a secret that both processes have, so the parent needs to prepare nothing. A fork
 inherits `_SECRET`, and `multiprocessing` passes its `authkey` on with every start method.
+
+`import ringlog.client` loads this module, so it must import nothing that is slow.
 """
 
 import contextlib
 import os
 import sys
 
-from ringlog.client.runtime import forks
+from ringlog.client.runtime import at_exit
 
 _SECRET = os.urandom(16)
+_FIRST_PID = os.getpid()
+AFTER_ALL_FINALIZERS = -1000
+"""The exit hook of `multiprocessing` first ends the children."""
 
-_pid = os.getpid()
-_forked_from: int | None = None
 _has_forked = False
 
 
@@ -23,8 +26,8 @@ def write(cause: str) -> None:
     process = sys.modules.get("multiprocessing.process")
     if process is not None and (parent := process.parent_process()) is not None:
         pid, secret = parent.pid, process.current_process().authkey
-    elif _forked_from is not None:
-        pid, secret = _forked_from, _SECRET
+    elif os.getpid() != _FIRST_PID:
+        pid, secret = os.getppid(), _SECRET
     else:
         return
     with contextlib.suppress(OSError), open(_path(pid, secret), "xb") as report:  # noqa: PTH123 `pathlib` imports slowly
@@ -58,13 +61,14 @@ def _before_fork() -> None:
     _has_forked = True
 
 
-def _in_child() -> None:
-    global _pid, _forked_from, _has_forked  # noqa: PLW0603 as above
-    _forked_from = _pid
-    _pid = os.getpid()
-    _has_forked = False
+def _check() -> None:
+    if cause := take():
+        from ringlog.client.network import lost_records
+
+        lost_records.note(cause)
+        lost_records.on_exit()
 
 
-forks.in_child(_in_child)
+at_exit.register(_check, AFTER_ALL_FINALIZERS)
 if sys.platform != "win32":
     os.register_at_fork(before=_before_fork)

@@ -31,7 +31,7 @@ def partition_read(where: FetchPartition, *, wait_ms: int = 0) -> PartitionRead:
     return PartitionRead(AtLeader(where.topic, where.partition), request)
 
 
-def read_within_quota(client: "Client", where: FetchPartition, timeout_ms: int) -> Response:
+def read_within_quota(client: Client, where: FetchPartition, timeout_ms: int) -> Response:
     """Make a read, and repeat it for as long as the user's quota holds it back."""
     while True:
         response = client.call(*partition_read(where), timeout_ms=timeout_ms)

@@ -66,7 +66,7 @@ class SharedIo:
             hub.users.add(client)
             return client
 
-    def _release(self, client: "SharedClient", timeout: float | None) -> None:
+    def _release(self, client: SharedClient, timeout: float | None) -> None:
         with self._lock:
             client.hub.users.discard(client)
             is_last = not client.hub.users
@@ -87,7 +87,7 @@ class _Hub(Client):
     def is_over(self) -> bool:
         return self._failure is not None or self.forked
 
-    def choose_lane(self, client: "SharedClient", now_ms: int) -> "_Lane":
+    def choose_lane(self, client: SharedClient, now_ms: int) -> _Lane:
         def crowding(lane: _Lane) -> tuple[bool, int]:
             groups = {other.group_id for other in lane.clients} - {None}
             return client.group_id in groups, len(lane.clients)
@@ -132,7 +132,7 @@ class _Lane(Client):
             self._vacated_ms.popleft()
         return len(self.clients) + len(self._vacated_ms) < MAX_CLIENTS
 
-    def remove(self, client: "SharedClient", now_ms: int, *, reconnect: bool) -> None:
+    def remove(self, client: SharedClient, now_ms: int, *, reconnect: bool) -> None:
         self.clients.remove(client)
         self._vacated_ms.append(now_ms + LONG_POLL_MS)
         self.due_ms = 0
@@ -224,7 +224,7 @@ class SharedClient(Client):
         config: ClientConfig,
         hub: _Hub,
         group_id: str | None,
-        release: "Callable[[SharedClient, float | None], None]",
+        release: Callable[[SharedClient, float | None], None],
     ) -> None:
         super().__init__(config)
         self.hub = hub

@@ -305,8 +305,9 @@ class OutputQueue:
 
         The failure policy learns of a success by its ack, which here waits for the commit.
         """
-        if self.has_new_success and not self._core.failures.is_paused:
-            self._core.failures.on_unacked_success(now_ms)
+        # After a refusal only a commit is a success, or each retry would renew the allowance.
+        if self.has_new_success and not self.is_refused:
+            self._core.failures.on_success(0, now_ms)
         self.has_new_success = False
 
     def waited_ms(self, now_ms: int) -> int:

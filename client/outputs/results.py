@@ -75,7 +75,7 @@ class Output(msgspec.Struct, frozen=True):
     """Unix milliseconds, or a datetime with a time zone. The default is the input's timestamp."""
 
 
-class _CheckedOutput(msgspec.Struct, frozen=True):
+class _CheckedOutput(msgspec.Struct, frozen=True, gc=False):
     """An `Output` whose fields are valid, and can no longer change."""
 
     value: bytes | None
@@ -111,9 +111,11 @@ class Yielded:
 Serialized = _Item | Yielded
 
 
-def takes_input_key(output: Output) -> bool:
-    """Return True if the handler has left the key to its default."""
-    return output.key is _Key.OF_INPUT
+def takes_input_key(result: Serialized) -> bool:
+    """Return True if the handler has left the key of any output to its default."""
+    if isinstance(result, Yielded):
+        return any(map(takes_input_key, result.items))
+    return result.key is _Key.OF_INPUT if isinstance(result, _CheckedOutput) else result is not None
 
 
 def must_await(result: object) -> bool:
@@ -140,10 +142,10 @@ def serialized(result: object) -> Serialized:
     if result is None or type(result) is bytes or type(result) is Yielded:
         return result
     cls: type = type(result)
-    if cls is dict or _is_value_class(cls):
-        return _json_of(result)
     if cls is Output or cls is _CheckedOutput:
         return _item_of(result)
+    if cls is dict or _is_value_class(cls):
+        return _json_of(result)
     _check_has_run(result)
     if not isinstance(result, _ITERATORS):
         return _item_of(result)
@@ -174,7 +176,7 @@ def _item_of(result: object) -> _Item:
     time = result.timestamp_ms
     return _CheckedOutput(
         value=_value_of(result.value),
-        key=result.key if takes_input_key(result) else to_bytes("key", result.key, None),
+        key=result.key if result.key is _Key.OF_INPUT else to_bytes("key", result.key, None),
         topic=None if result.topic is None else existing_topic(result.topic),
         headers=() if result.headers is None else to_headers(result.headers),
         timestamp_ms=None if time is None or check_timestamp(time) is None else time,
@@ -215,7 +217,7 @@ def _check_size(size_bytes: int) -> None:
 
 
 def rows_of(
-    result: Serialized, topic: str | None, source: Record, *, none_deletes: bool = False
+    result: Serialized, topic: str | None, source: Record, *, refuses_none: bool = False
 ) -> tuple[tuple[Row, ...], int]:
     """Return the outputs of a result and their size.
 
@@ -223,14 +225,21 @@ def rows_of(
         result: What `serialized` has returned.
         topic: The run's `output`, or None if the run also reads that topic.
         source: The input, with the key as it was stored.
-        none_deletes: Whether None is sent as a tombstone.
+        refuses_none: Whether the input is a tombstone, and the output is compacted.
     """
     timestamp = _timestamp_of(source)
     trace = trace_of(source) if source.headers else ()
     rows = []
     size_bytes = OVERHEAD_BYTES
     for item in result.items if isinstance(result, Yielded) else (result,):
-        if item is None and not none_deletes:
+        if item is None and refuses_none:
+            raise UnusableSetUp(
+                "the handler gave None for a tombstone, which can mean to delete its key from the "
+                "compacted output, or to send nothing",
+                hint="to delete the key, return Output(None), with key=record.key in a batch; to "
+                "send nothing, return iter(())",
+            )
+        if item is None:
             continue
         if isinstance(item, _CheckedOutput):
             value = item.value

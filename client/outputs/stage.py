@@ -8,6 +8,7 @@ is queued only in place of the ack, because the call can still fail after the ha
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import compress
 from types import CoroutineType
 from typing import Any
 
@@ -16,11 +17,10 @@ import msgspec
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.handlers.batch_scheduler import IDEMPOTENT_MARK
 from ringlog.client.consumer.handlers.scheduler import handling
-from ringlog.client.decisions import BadRecords
-from ringlog.client.errors import ClientClosed, InvalidArgument, RecordTooLarge
+from ringlog.client.errors import ClientClosed, InvalidArgument
 from ringlog.client.group.acks.held_acks import CHECK_MS
-from ringlog.client.group.acks.in_flight_blocks import FAILED, Block, Span
-from ringlog.client.group.acks.pending_outputs import Call
+from ringlog.client.group.acks.in_flight_blocks import FAILED, OPEN, Block, Span
+from ringlog.client.group.acks.pending_outputs import Call, Row
 from ringlog.client.group.batches import Batches
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Operation, WaitUntil, is_interruption, send_request
@@ -58,7 +58,7 @@ def check_output_handler(handler: object) -> None:
 
 def open_stage(
     consumer: ConsumerCore, handler: Callable[[Any], object], output: str, *, until_end: bool
-) -> "Operation[OutputStage]":
+) -> Operation[OutputStage]:
     """Start the writer for a run's `output`. The caller must run the stage's `close`."""
     consumer._refuse_nested_run()
     if consumer._in_group("run").core.outputs is not None:
@@ -105,7 +105,7 @@ class OutputStage:
         connections = consumer._client.config
         self.writer = OutputWriter(self._group, connections, topic, is_job=is_job)
         self._queue = self.writer.queue
-        self._batch: list[Finished] = []
+        self._batch: Finished | None = None
 
     def start(self) -> None:
         """Start the writer."""
@@ -197,14 +197,20 @@ class OutputStage:
                 row = (self.topic, result, record.key, trace, None, timestamp)
                 turn.output = (block, record.offset, (row,), ()), size_bytes
                 return
-        turn.output = self._finished(result, block, record)
+        rows, size_bytes = self._rows_of(result, block, self._with_stored_key(block, record))
+        turn.output = (block, record.offset, rows, ()), size_bytes
 
-    def _finished(self, result: Serialized, block: Block, record: Record) -> Finished:
-        if self._in_flight.keeps_keys:  # a deserializer has replaced the record's own
-            record = msgspec.structs.replace(record, key=block.key_at(record.offset))
-        deletes = self._is_compacted and _is_deletion(block, record)
-        rows, size_bytes = rows_of(result, self._default_topic, record, none_deletes=deletes)
-        return (block, record.offset, rows, ()), size_bytes
+    def _with_stored_key(self, block: Block, record: Record) -> Record:
+        if not self._in_flight.keeps_keys:  # otherwise a deserializer has replaced the key
+            return record
+        return msgspec.structs.replace(record, key=block.key_at(record.offset))
+
+    def _rows_of(
+        self, result: Serialized, block: Block, record: Record
+    ) -> tuple[tuple[Row, ...], int]:
+        # A handler that has nacked or rejected a tombstone has said what becomes of it.
+        refuses_none = self._is_compacted and _is_deletion(block, record) and _is_due(block, record)
+        return rows_of(result, self._default_topic, record, refuses_none=refuses_none)
 
     def ack(self, _record: Record, /) -> bool:
         """Queue the outputs of the worker's last call."""
@@ -220,7 +226,7 @@ class OutputStage:
 
     def call_batch(self, batches: Batches) -> object:
         """Call the handler with the current batch, and keep its outputs for `queue_batch`."""
-        self._batch = []
+        self._batch = None
         result = self._handler(batches.given)
         if self._awaits and must_await(result):
             return self._keep_batch_later(result, batches)
@@ -231,51 +237,49 @@ class OutputStage:
         self._keep_batch(await awaited(pending), batches)
 
     def _keep_batch(self, result: object, batches: Batches) -> None:
-        records = batches.records
-        result = serialized_batch(result, records, batches.given, records)
         blocks = list(_blocks_of(batches.spans))
+        records = batches.records
+        if self._in_flight.keeps_keys:
+            records = list(map(self._with_stored_key, blocks, records))
+        result = serialized_batch(result, records, is_changed=batches.is_changed)
+        places = [(block, one.offset) for block, one in zip(blocks, records, strict=True)]
+        is_open = [block.marks[offset - block.base] == OPEN for block, offset in places]
         if isinstance(result, list):
-            self._batch = self._paired(result, blocks, records)
+            parts = list(map(self._rows_of, result, blocks, records))
+            is_in_doubt = any(
+                rows and not is_own for (rows, _), is_own in zip(parts, is_open, strict=True)
+            )
+        else:
+            newest = Record(timestamp=max(first_appearance(one)[1] for one in records))
+            parts = [rows_of(result, self._default_topic, newest)]
+            is_in_doubt = bool(parts[0][0]) and not all(is_open)
+        if not (places := list(compress(places, is_open))):
             return
-        newest = Record(timestamp=max(first_appearance(one)[1] for one in records))
-        rows, size_bytes = rows_of(result, self._default_topic, newest)
-        places = [
-            (block, record.offset)
-            for block, record in zip(blocks, records, strict=True)
-            if block.marks[record.offset - block.base] != FAILED  # the handler has answered it
-        ]
-        if rows and 0 < len(places) < len(records):
+        if is_in_doubt:
             # Some outputs may be those of the failed records, whose retry or redrive would repeat
-            # them. This error splits the batch, and costs the other records no attempt.
-            raise ValueError("the handler has failed a record, so the batch's outputs are dropped")
-        if places:
-            call = (*places[0], rows, tuple(places[1:]))
-            self._batch = [(call, size_bytes + OVERHEAD_BYTES * len(places))]
-
-    def _paired(
-        self, results: list[Serialized], blocks: list[Block], records: list[Record]
-    ) -> list[Finished]:
-        finished = []
-        invalid: dict[int, Exception] = {}
-        for index, (result, block, record) in enumerate(zip(results, blocks, records, strict=True)):
-            try:
-                finished.append(self._finished(result, block, record))
-            except RecordTooLarge as error:
-                invalid[index] = error
-        if invalid:
-            raise BadRecords(invalid)
-        return finished
+            # them. A list may be in another order, so dropping a part of it could lose an output.
+            # This error splits the batch, and costs the other records no attempt.
+            raise ValueError("a record of the batch has failed, so the batch's outputs are dropped")
+        # For the same reason, even a list is one call, which is stored whole or not at all.
+        outputs = tuple(row for rows, _ in parts for row in rows)
+        size_bytes = sum(size for _, size in parts) + OVERHEAD_BYTES * len(places)
+        self._batch = (*places[0], outputs, tuple(places[1:])), size_bytes
 
     def queue_batch(self) -> None:
         """Queue the outputs of the last batch."""
-        for finished in self._batch:
-            self._queue.add(*finished)
-        self._batch = []
+        if self._batch is not None:
+            self._queue.add(*self._batch)
+        self._batch = None
+
+
+def _is_due(block: Block, record: Record) -> bool:
+    """Return False if the handler has nacked or rejected the record."""
+    return block.marks[record.offset - block.base] != FAILED
 
 
 def _is_deletion(block: Block, record: Record) -> bool:
     """Return True for a tombstone with a key. A block from before the run has no stored records."""
-    stored = block.stored[block.rank(record.offset - block.base)] if block.stored else record
+    stored = block.stored_at(record.offset) or record
     return stored.value is None and record.key is not None
 
 

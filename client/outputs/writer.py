@@ -11,7 +11,6 @@ import logging
 import threading
 from itertools import starmap
 from operator import itemgetter
-from typing import TypeVar
 
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.transaction_input import hold_requests
@@ -32,7 +31,7 @@ from ringlog.client.errors import (
     UnsupportedVersion,
     own_copy,
 )
-from ringlog.client.group.failures import dead_letter_log
+from ringlog.client.group.failures import failure_log
 from ringlog.client.network import operations
 from ringlog.client.network.engine import monotonic_ms, new_rng
 from ringlog.client.network.requests import AtLeader
@@ -46,8 +45,6 @@ from ringlog.client.protocol.transactions import output_id
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.log_throttle import LogThrottle
-
-T = TypeVar("T")
 
 log = logging.getLogger("ringlog.client")
 
@@ -143,8 +140,8 @@ class OutputWriter:
                     group.core.member.note_outputs(sorted(set(map(itemgetter(0), work.rows))))
                 else:
                     self.queue.on_failed(failure, monotonic_ms())
-                dead_letters = group.core.failures.dead_letters.take()
-            dead_letter_log.write(dead_letters)
+                entries = group.core.failures.log.take()
+            failure_log.write(entries)
             if failure is None:
                 failures = 0
             elif failure.obstacle is Obstacle.OUTPUT_REFUSED:
@@ -159,7 +156,7 @@ class OutputWriter:
         now_ms = monotonic_ms()
         cause = failure.error.cause
         waited_ms = self.queue.waited_ms(now_ms)
-        if self._is_job and waited_ms >= self._group.core.failures.policy.pause.max_ms:
+        if self._is_job and waited_ms >= self._group.core.failures.policy.hour_ms:
             raise EndNotReached(
                 f"no output could be stored within max_pause_ms: {cause}",
                 hint="the remaining records stay in the group, so run the job again",
@@ -274,7 +271,7 @@ class OutputWriter:
             return Failure(Obstacle.OUTAGE, error)
         return None
 
-    def _call(self, operation: operations.Operation[T]) -> T:
+    def _call[T](self, operation: operations.Operation[T]) -> T:
         return operations.run(self._client, None, operation)
 
 

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 
 from ringlog.client.errors import DeliveryFailed, RinglogError, own_copy
 from ringlog.client.producer.batching.batch import Batch
+from ringlog.client.runtime import handler_sends, stray_sends
 
 
 class _Failure:
@@ -50,8 +51,6 @@ class UnseenFailures:
         """Those whose batch has been freed. The next `send` that opens a batch counts them."""
         self._abandoned: dict[str, tuple[int, RinglogError]] = {}
         """The number of abandoned records and their last error, by topic."""
-        self.strays: weakref.WeakSet[object] = weakref.WeakSet()
-        """The batches that were opened by a stray send."""
 
     def add(self, failed: Batch, error: RinglogError) -> None:
         """Note a failed batch, which may be a part of the batch that the deliveries refer to."""
@@ -62,6 +61,9 @@ class UnseenFailures:
 
     def raise_abandoned(self, topic: str) -> None:
         """Raise DeliveryFailed for a topic's abandoned failures, instead of sending a record."""
+        is_in_call = (self._dropped or self._abandoned) and handler_sends.unanswered() is not None
+        if is_in_call and stray_sends.is_undecided(stray_sends.since(0)):
+            return  # a handler's send would end the run before the sender's time is up
         while self._dropped:
             try:
                 self._abandon(self._dropped.popleft())
@@ -70,15 +72,7 @@ class UnseenFailures:
         if self._abandoned and (found := self._abandoned.pop(topic, None)):
             count, error = found
             cause = f"this record was not sent, because {_describe(count, error, 'earlier ')}"
-            raise _as_stray(DeliveryFailed(cause, hint=error.hint)) from error
-
-    def raise_strays(self) -> None:
-        """Raise DeliveryFailed for the unseen failures that no call of a handler answers for."""
-        for failure, reference in self._held.copy().items():
-            if (batch := reference()) is None or (batch.callbacks_done and batch in self.strays):
-                self._abandon(failure)
-        if self._abandoned and (error := self._take_abandoned()):
-            raise _as_stray(error)
+            raise stray_sends.ending_run(cause, error, error.hint)
 
     def take(self, *, spares_running: bool = False) -> DeliveryFailed | None:
         """Return the error for all unseen failures, which then count as seen.
@@ -106,10 +100,17 @@ class UnseenFailures:
         """Whether there is certainly nothing to raise."""
         return not (self._held or self._abandoned)
 
-    def raise_all(self, *, spares_running: bool = False) -> None:
-        """Raise DeliveryFailed for all unseen failures."""
-        if not self.is_empty and (error := self.take(spares_running=spares_running)):
+    def raise_all(self, producer: object, *, spares_running: bool = False) -> None:
+        """Raise DeliveryFailed for all unseen failures, and for the caller's own stray sends.
+
+        Another thread's flush may have raised for the stray sends, but that has not handled them.
+        """
+        error = None if self.is_empty else self.take(spares_running=spares_running)
+        own = stray_sends.take_own(producer)
+        if error is not None:
             raise error
+        if own:
+            raise delivery_failed(len(own), own[-1])
 
     def _abandon(self, failure: _Failure) -> None:
         if self._held.pop(failure, None) is not None and (count := failure.count_unseen()):
@@ -122,11 +123,6 @@ def delivery_failed(count: int, last: RinglogError) -> DeliveryFailed:
     """Build the error for `count` failed records."""
     error = DeliveryFailed(_describe(count, last), hint=last.hint)
     error.__cause__ = own_copy(last)
-    return error
-
-
-def _as_stray(error: DeliveryFailed) -> DeliveryFailed:
-    error._is_stray = True  # noqa: SLF001 not for users
     return error
 
 

@@ -79,3 +79,5 @@ class ApiKey(enum.IntEnum):
     SLOWEST_GROUPS = 76
     COUNT_RECORDS = 77
     PAUSE_GROUP = 78
+    CHECK_ALTERATION = 79
+    PERMIT = 80

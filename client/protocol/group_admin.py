@@ -6,6 +6,12 @@ from ringlog.client.protocol.struct import Int64, Message
 WirePause = tuple[Int64, str, str]
 """When an operator paused a group, in Unix milliseconds, who it was, and why."""
 
+NewOutputs = tuple[str, str, tuple[Int64, ...]]
+"""A topic, its id, and where each of its partitions ended when an earlier stage was rewound.
+
+The id is `QueueIdentity.id`, which also identifies the topic's mirrored and restored copies.
+"""
+
 PAUSE, RESUME, AWAIT_QUIET = "pause", "resume", "await-quiet"
 
 
@@ -31,12 +37,16 @@ class GroupRow(Message):
     pause: WirePause | None = None
     outputs: tuple[str, ...] = ()
     """The topics to which its members have written their handlers' results."""
+    new_outputs: tuple[NewOutputs, ...] = ()
+    """Where the outputs of its last rewind begin, also in the topics of later stages."""
 
 
 class ListGroupsResponse(Message):
     """The groups, sorted by id."""
 
     groups: list[GroupRow]
+    hidden_topics: tuple[str, ...] = ()
+    """The topics that the user may see, and that are read by a group which the user may not see."""
 
 
 class DescribeGroupRequest(Message):
@@ -58,7 +68,9 @@ class MemberDescription(Message):
     idle_ms: Int64
     """Time since the last heartbeat."""
     is_paused: bool = False
-    """Whether it has paused after failures."""
+    """Whether it waits because all its calls fail."""
+    release: str = ""
+    """As in its last heartbeat."""
 
 
 class GroupPartition(Message):
@@ -122,6 +134,8 @@ class DescribeGroupResponse(Message):
     catch_up_ms: Int64 = -1
     """With `with_lag`, when the lag will be gone at its present rate. -1 if it is not shrinking."""
     pause: WirePause | None = None
+    busy: str = ""
+    """As in `PauseGroupResponse`."""
 
 
 class AlterGroupRequest(Message):
@@ -150,6 +164,8 @@ class ResetGroupRequest(Message):
     topic_uuid: bytes
     partitions: list[ResetPartition]
     force: bool
+    new_outputs: tuple[NewOutputs, ...] = ()
+    """For a rewind, where the repeated outputs will begin."""
 
 
 class PauseGroupRequest(Message):

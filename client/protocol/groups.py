@@ -32,6 +32,7 @@ The coordinator treats it like an expired session.
 """
 NO_OFFSET = -1
 MAX_METADATA_BYTES = 4_096
+MAX_RELEASE_CHARS = 100
 MAX_OUTPUTS = 32
 """The most output topics that a member reports, and that a group stores."""
 
@@ -58,6 +59,8 @@ class GroupSettings(Message):
     session_timeout_ms: Int64 | None = None
     dead_letter_topic: str | None = None
     """`auto`, a topic name, or empty to disable dead letters."""
+    rate: str | None = None
+    """Such as `10/s`, or empty for none. A broker of 0.13.0 ignores it, and responds with None."""
 
 
 DAY_MS = 86_400_000
@@ -211,7 +214,7 @@ class GroupHeartbeatRequest(Message):
     hanging: Hanging | None = None
     """Sent in every heartbeat while the member is hung."""
     paused: str = ""
-    """Why the member has paused after failures. Sent in every heartbeat during the pause."""
+    """Why all the member's calls wait after failures. Sent in every heartbeat meanwhile."""
     crowded: str = ""
     """Names the partitions in which other keys cannot pass a busy one, while there are any."""
     failing: str = ""
@@ -220,6 +223,10 @@ class GroupHeartbeatRequest(Message):
     """Why the member's outputs have not been committed for some seconds."""
     outputs: tuple[str, ...] = ()
     """The topics to which the member has written its handler's results."""
+    calls: Int64 = 0
+    """The number of running handler calls, also of those that have outlasted their partition."""
+    release: str | None = None
+    """Names the application's version. None comes from a client that knows no rate."""
 
 
 class GroupHeartbeatResponse(Message):
@@ -240,7 +247,7 @@ class GroupHeartbeatResponse(Message):
     paused: str = ""
     """Since when an operator has paused the group, who it was, and why. Empty if nobody has."""
     resumed_ms: Int64 = 0
-    """When this coordinator last got a resume. A later time makes a pause after failures expire."""
+    """When this coordinator last got a resume. A later time grants the next allowance."""
 
 
 CROWDED_HINT = (
@@ -391,6 +398,8 @@ class AcquireRequest(Message):
     """If not empty, the only (topic UUID, partition) pairs to lease from."""
     broker_id: Int64 = -1
     """The broker that asks for a Kafka share consumer. Each may have one request waiting."""
+    priority: tuple[str, ...] = ()
+    """The topics to lease from whenever they have records."""
 
 
 class Acquired(Message):

@@ -12,6 +12,7 @@ from typing import Literal
 import msgspec
 
 from ringlog.client.errors import ErrorInfo
+from ringlog.client.protocol.group_admin import NewOutputs, WirePause
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.struct import Int64, Message
 
@@ -111,6 +112,8 @@ class Promotion(msgspec.Struct, frozen=True, array_like=True):
     """The number of offsets that were left unused after each of `ends`."""
     without_gap: tuple[Int64, ...] = ()
     """The partitions that could not be given the gap."""
+    time_ms: Int64 = 0
+    """When the gap was left, as Unix time. 0 if that is unknown, as before release 0.14.0."""
 
     def end_of(self, partition: int) -> int:
         """Return a partition's end offset, or 0 if it had not been copied."""
@@ -316,6 +319,14 @@ class MirrorAppendResponse(Message):
     results: list[MirrorResult]
 
 
+class GroupNotes(Message):
+    """What a group stores besides its settings and its progress. The fields are `GroupRow`'s."""
+
+    pause: WirePause | None
+    outputs: tuple[str, ...]
+    new_outputs: tuple[NewOutputs, ...]
+
+
 class GroupProgress(Message):
     """A group's progress in one mirrored partition. Every record below `offset` is finished.
 
@@ -343,6 +354,8 @@ class GroupProgress(Message):
 
     `settled` then replaces only the ranges between these offsets.
     """
+    notes: GroupNotes | None = None
+    """Set in the group's first row for each topic. Releases before 0.14.0 leave it out."""
 
     @property
     def may_be_cut(self) -> bool:

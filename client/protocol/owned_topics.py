@@ -7,7 +7,7 @@ asks for a topic's `Owner` and reads a column, instead of testing names or setti
 import enum
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from ringlog.client.protocol import scheduled
 
@@ -198,10 +198,7 @@ def is_name_for_broker(name: str) -> bool:
     return name.endswith((DEAD_LETTER_SUFFIX, scheduled.SUFFIX))
 
 
-T = TypeVar("T", bound=Topic)
-
-
-class Ownership(Generic[T]):
+class Ownership[T: Topic]:
     """Which of some topics owns which. It needs their stored settings, with the internal ones."""
 
     def __init__(self, topics: Iterable[T]) -> None:

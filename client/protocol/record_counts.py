@@ -47,7 +47,7 @@ class RecordCount(Message, gc=False):
     """Why the partition could not be counted, or None."""
 
     @classmethod
-    def failed(cls, error: ErrorInfo) -> "RecordCount":
+    def failed(cls, error: ErrorInfo) -> RecordCount:
         """Return the result for a partition that cannot be counted."""
         return cls(-1, is_exact=False, waited_ms=-1, error=error)
 

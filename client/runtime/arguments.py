@@ -168,6 +168,23 @@ def check_record(call: str, record: object) -> None:
         )
 
 
+def listed_records(call: str, records: object, takes: str = "records") -> list[Record]:
+    """Return the records of an iterable that was passed to method `call`, as a plain list."""
+    if isinstance(records, list):
+        found = records.copy()  # a list from `poll` would take an iteration for another loop
+    elif isinstance(records, Iterable) and not isinstance(records, str | bytes):
+        found = list(records)
+    else:
+        found = [records]
+    for one in found:
+        if not isinstance(one, Record):
+            raise InvalidArgument(
+                f"{call}() takes {takes}, got {_describe_type(one)}",
+                hint=f"pass them as poll() returned them: consumer.{call}(records)",
+            )
+    return found
+
+
 def _describe_type(value: object) -> str:
     """Describe a value's type without its contents, which may be large or confidential."""
     if isinstance(value, list | tuple):

@@ -13,12 +13,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
 from types import AsyncGeneratorType, CodeType, CoroutineType, GeneratorType
-from typing import Literal, TypeVar
+from typing import Literal
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.credentials import Credentials
-
-F = TypeVar("F", bound=Callable[..., object])
 
 DEFAULT_PORT = 5555
 DEFAULT_BOOTSTRAP = f"127.0.0.1:{DEFAULT_PORT}"
@@ -148,7 +146,9 @@ def check_functions(*, awaited: bool = False, **given: object) -> None:
             check_function(name, value, awaited=awaited)
 
 
-def function_or_json(name: str, given: F | Literal["json"] | None, for_json: F) -> F | None:
+def function_or_json[F: Callable[..., object]](
+    name: str, given: F | Literal["json"] | None, for_json: F
+) -> F | None:
     """Validate a serializer or deserializer setting, and return its function."""
     if not isinstance(given, str):
         check_functions(awaited=False, **{name: given})

@@ -1,6 +1,7 @@
-"""What a database connection knows of its own state. Nothing here sends a statement."""
+"""The state of a database connection. Only `may_have_written` sends a statement."""
 # ruff: noqa: ANN401  each driver has classes of its own
 
+from contextlib import closing, suppress
 from typing import Any
 
 from ringlog.client.errors import InvalidArgument
@@ -36,6 +37,21 @@ def has_no_transaction(connection: Any) -> bool:
     if (ask := getattr(connection, "get_autocommit", None)) is not None:  # most MySQL drivers
         return bool(ask()) and not getattr(connection, "server_status", 0) & _MYSQL_IN_TRANSACTION
     return getattr(connection, "autocommit", False) is True
+
+
+def may_have_written(driver: Any) -> bool:
+    """Return False if a driver's connection has no transaction, or one that has only read."""
+    if has_no_transaction(driver):
+        return False
+    if _libpq_status(driver) is not None:  # a transaction gets its id at its first write or lock
+        with closing(driver.cursor()) as cursor:
+            cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL")
+            return cursor.fetchone() is not None
+    if hasattr(driver, "get_autocommit"):  # MySQL refuses this statement within a transaction
+        with suppress(Exception), closing(driver.cursor()) as cursor:
+            cursor.execute("SET TRANSACTION READ WRITE")
+            return False
+    return True
 
 
 def note_cursor(connection: Any, cursor: Any, *_: object) -> None:

@@ -43,7 +43,7 @@ class Movable(Protocol):
 
 redirects: dict[str, ClientConfig] = {}
 """The address and key of each test's brokers to which clients are redirected, innermost last."""
-_clients: dict[int, tuple["weakref.ref[Movable]", ClientConfig]] = {}
+_clients: dict[int, tuple[weakref.ref[Movable], ClientConfig]] = {}
 """By `id`, because an application's subclass may not be hashable."""
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Literal, Self
+from typing import Any, Literal, Self
 
 Failure = Literal["nack", "reject"]
 
@@ -10,12 +10,10 @@ Failure = Literal["nack", "reject"]
 class Watch:
     """Notes the failures of a call's messages during a `with` block."""
 
-    def __init__(
-        self, messages: Sequence[object], is_made_from: Callable[[object, object], bool]
-    ) -> None:
+    def __init__(self, messages: Sequence[Any], concerns: Callable[[Any, Any, bool], bool]) -> None:
         self.messages = messages
-        self.is_made_from = is_made_from
-        """Returns whether a message was made from a record, as an envelope is."""
+        self.concerns = concerns
+        """Takes a message, a failed record, and whether that has failed in the call's context."""
         self.failures: dict[int, Failure] = {}
         """The first failure of each message that has one, by index."""
         self._outer = _in_context.get()
@@ -40,14 +38,10 @@ def leave_inherited_watches() -> None:
 
 
 def note_failure(record: object, failure: Failure) -> None:
-    """Tell the calls that are handling `record`.
-
-    The message itself counts from any thread. Its source counts only in the call's own context,
-    because another group in this process may be failing its copy of the same record.
-    """
+    """Tell the calls that are handling `record`. Another group may fail its copy of a record."""
     own = _in_context.get()
     for watch in _running.copy():
         is_own = watch in own
         for index, message in enumerate(watch.messages):
-            if message is record or (is_own and watch.is_made_from(message, record)):
+            if watch.concerns(message, record, is_own):
                 watch.failures.setdefault(index, failure)

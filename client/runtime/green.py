@@ -39,3 +39,11 @@ def call_blocking(function: Callable[[], object]) -> None:
         function()
     else:
         result.get()
+
+
+def has_ended(runner: object) -> bool:
+    """Return True for a thread or task that has finished, or no longer exists."""
+    if isinstance(runner, threading.Thread):
+        # The dummy thread of a greenlet overrides `is_alive` to raise once it has ended.
+        return not threading.Thread.is_alive(runner)
+    return runner is None or (hasattr(runner, "done") and bool(runner.done()))

@@ -6,16 +6,14 @@ not a coroutine, which would warn if Ctrl-C came before its first step.
 
 import types
 from collections.abc import Awaitable, Callable, Generator, Sequence
-from typing import TypeVar
 
-T = TypeVar("T")
-SocketSteps = Generator[object, None, T]
+type SocketSteps[T] = Generator[object, None, T]
 
 Wait = Callable[[Sequence[int], int], Awaitable[None]]
 """Suspends a task until one of the descriptors is readable, for at most some milliseconds."""
 
 
-def run_blocking(steps: SocketSteps[T]) -> T:
+def run_blocking[T](steps: SocketSteps[T]) -> T:
     """Return the result of steps that have no `Wait`, and therefore never yield."""
     try:
         next(steps)
@@ -25,6 +23,6 @@ def run_blocking(steps: SocketSteps[T]) -> T:
 
 
 @types.coroutine
-def run_in_task(steps: SocketSteps[T]) -> SocketSteps[T]:
+def run_in_task[T](steps: SocketSteps[T]) -> SocketSteps[T]:
     """Make steps that have a `Wait` awaitable."""
     return (yield from steps)

@@ -1,24 +1,35 @@
 """The sends that belong to no call of a handler, but that a running call may have caused.
 
 A thread pool does not pass on the handler's context, so its sends look like those of any other
-thread. A call therefore answers for every such send that was made while it ran. A wrong guess
-delays an ack by at most `delivery_timeout_ms`, and costs the record an attempt if the send fails.
+thread. An ack therefore waits for every such send from before the end of its call.
 
-The failure stays unseen, because the send may belong to another part of the program.
+A stray send that fails blames no record. It is *handled* once its delivery has given the error to
+the program, outside a callback, or a `flush` or `close` of its sender has raised it. Otherwise it
+ends the run after `GRACE_S`, and the records that wait for it stay in the group.
 
 Sends are kept by batch and numbered, so that their cost does not depend on the number of workers.
 Any thread may call these functions.
 """
 
+import sys
 import threading
-from collections import deque
+import weakref
 from collections.abc import Callable, Sized
-from typing import Protocol
+from typing import Any, Protocol
 
-from ringlog.client.errors import RinglogError, own_copy, reworded
+from ringlog.client.clock import monotonic
+from ringlog.client.errors import DeliveryFailed, RinglogError, own_copy
 
+GRACE_S = 5.0
+CHECK_S = 0.01
+"""How often a waiting ack looks whether a failure has been handled."""
 MAX_FAILED = 256
-"""The number of failed batches that are remembered. A single unseen failure fails a call."""
+"""The number of failed batches that are remembered. A single unhandled failure ends the run."""
+
+_HINT = (
+    "for a handler's work in a pool, write pool.submit(contextvars.copy_context().run, function, "
+    "...); for a producer that no handler uses, write BatchProducer(raise_on_failure=False)"
+)
 
 
 class Batch(Protocol):
@@ -30,8 +41,8 @@ class Batch(Protocol):
     done: bool
     error: RinglogError | None
     seen: set[int]
-    stray_slots: list[int] | None
-    """The `slots` of its open `Strays`, to which the compiled `send` appends by itself."""
+    stray_slots: dict[int, object] | None
+    """The `slots` of its open `Strays`, to which the compiled `send` adds by itself."""
     last_stray: int
     """The number of its latest stray send."""
 
@@ -52,15 +63,18 @@ class Batch(Protocol):
 class Strays:
     """The stray sends in one batch."""
 
-    __slots__ = ("_errors", "_last", "_seen", "batch", "slots", "thread")
+    __slots__ = ("_errors", "_failed_s", "_last", "batch", "producer", "seen", "slots", "thread")
 
-    def __init__(self, batch: Batch) -> None:
+    def __init__(self, batch: Batch, producer: object) -> None:
         self.batch: Batch | None = batch
         """None once it is retired, because a batch that is kept cannot count as abandoned."""
-        self.slots: list[int] = []
+        self.slots: dict[int, object] = {}
+        """The `sender` of each."""
+        self.producer = weakref.ref(producer)
         self.thread = threading.get_ident()
-        self._seen = batch.seen
+        self.seen = batch.seen
         self._errors: dict[int, RinglogError] = {}
+        self._failed_s = 0.0
         self._last = 0
 
     @property
@@ -69,25 +83,27 @@ class Strays:
         batch = self.batch
         return self._last if batch is None else batch.last_stray
 
-    def error(self) -> RinglogError | None:
-        """Return the error of a send that has failed, and that the program has not seen."""
+    def unhandled(self) -> dict[int, RinglogError]:
+        """Return the errors that the program has not handled yet, by slot."""
         if (batch := self.batch) is not None and batch.done:
             self.retire(batch)
-        for slot, error in self._errors.copy().items():
-            if slot not in self._seen:
-                return reworded(error, about="a send of another thread failed during the call")
-        return None
+        return {slot: one for slot, one in self._errors.copy().items() if slot not in self.seen}
+
+    def is_undecided(self) -> bool:
+        """Return True if a send has failed, and the program still has time to handle that."""
+        return bool(self.unhandled()) and monotonic() < self._failed_s + GRACE_S
 
     def retire(self, batch: Batch) -> None:
         """Keep only the errors of the batch, which has completed."""
         batch.stray_slots = None  # first, so that a send that comes too late notices it
         self._last = batch.last_stray
         if batch.error is not None or batch.parts:
-            for slot in self.slots:
-                if slot not in self._seen and (error := batch.error_of(slot)) is not None:
+            self._failed_s = monotonic()
+            for slot in self.slots.copy():
+                if slot not in self.seen and (error := batch.error_of(slot)) is not None:
                     self._errors[slot] = own_copy(error)  # its traceback would keep the producer
         if self._errors:
-            _failed.append(self)  # first, so that `since` finds it in one of the two places
+            _failed[self] = None  # first, so that `since` finds it in one of the two places
         _open.pop(batch, None)
         self.batch = None
 
@@ -96,33 +112,47 @@ COUNT = [0]
 """The number of stray sends so far. It is a list, so that the workers' loops can keep it."""
 
 _open: dict[Batch, Strays] = {}
-_failed: deque[Strays] = deque(maxlen=MAX_FAILED)
+_failed: dict[Strays, None] = {}
 _prune_at = 0
 
 
-def note(batch: Batch, index: int) -> None:
+def sender() -> object:
+    """Return a weak reference to the running task, or else to the thread."""
+    # The blocking clients do not load asyncio, and another thread may be importing it just now.
+    asyncio: Any = sys.modules.get("asyncio")
+    is_in_loop = hasattr(asyncio, "current_task") and asyncio._get_running_loop()  # noqa: SLF001 exported
+    task = asyncio.current_task() if is_in_loop else None
+    return weakref.ref(task or threading.current_thread())
+
+
+def note(batch: Batch, index: int, producer: object) -> None:
     """Note a stray send."""
-    strays = _open.get(batch) or _add(batch)
+    strays = _open.get(batch) or _add(batch, producer)
     batch.stray_slots = strays.slots
-    strays.slots.append(index)
+    strays.slots[index] = sender()
     COUNT[0] += 1  # atomic section, with the next line (see `client.producer.batching.batch`)
     batch.last_stray = COUNT[0]
     if batch.done:  # another thread may have retired it without this slot
         strays.retire(batch)
 
 
-def _add(batch: Batch) -> Strays:
+def _add(batch: Batch, producer: object) -> Strays:
     global _prune_at  # noqa: PLW0603 the process has one list
     if len(_open) >= _prune_at:
         _prune()
         _prune_at = 2 * len(_open)
-    return _open.setdefault(batch, Strays(batch))
+    return _open.setdefault(batch, Strays(batch, producer))
 
 
 def _prune() -> None:
     for batch, strays in _open.copy().items():
         if batch.done:
             strays.retire(batch)
+    for strays in _failed.copy():
+        if not strays.unhandled():
+            _failed.pop(strays, None)
+    for strays in list(_failed)[:-MAX_FAILED]:
+        _failed.pop(strays, None)
 
 
 def since(count: int) -> list[Strays]:
@@ -139,6 +169,39 @@ def pending(strays: list[Strays]) -> list[Batch]:
     return [batch for batch in batches if batch is not None and not batch.done]
 
 
-def first_error(strays: list[Strays]) -> RinglogError | None:
-    """Return the error of a send that has failed, and that the program has not seen."""
-    return next(filter(None, map(Strays.error, strays)), None)
+def is_undecided(strays: list[Strays]) -> bool:
+    """Return True if the program still has time to handle a failure among these sends."""
+    return any(map(Strays.is_undecided, strays))
+
+
+def first_error(strays: list[Strays]) -> DeliveryFailed | None:
+    """Return the error with which the run must end, if a failure has not been handled."""
+    for one in strays:
+        for error in one.unhandled().values():
+            return ending_run(
+                f"a send outside any call of the handler has failed, and may be the work of a "
+                f"record; the waiting records stay in the group; last error: {error.cause}",
+                error,
+                _HINT,
+            )
+    return None
+
+
+def ending_run(cause: str, last: RinglogError, hint: str) -> DeliveryFailed:
+    """Build the error for failed sends that no call of a handler answers for."""
+    error = DeliveryFailed(cause, hint=hint)
+    error._is_stray = True  # noqa: SLF001 not for users
+    error.__cause__ = own_copy(last)
+    return error
+
+
+def take_own(producer: object) -> list[RinglogError]:
+    """Return the errors of the caller's own sends with a producer, which then count as handled."""
+    errors = []
+    for strays in since(0):
+        if strays.producer() is producer:
+            for slot, error in strays.unhandled().items():
+                if strays.slots[slot] == sender():
+                    strays.seen.add(slot)
+                    errors.append(error)
+    return errors

@@ -6,13 +6,12 @@ when they exceed both `MIN_SWEEP` and half of the heap.
 
 import heapq
 from collections.abc import Callable
-from typing import Any, Generic, TypeVarTuple
+from typing import Any
 
 import msgspec
 
 MIN_SWEEP = 64
 
-Args = TypeVarTuple("Args")
 Call = Callable[[int], None]
 """A timer callback, which receives the current time in milliseconds."""
 
@@ -20,7 +19,7 @@ Call = Callable[[int], None]
 class TimedCall(msgspec.Struct, eq=False):
     """A handle for a scheduled callback."""
 
-    timers: "CallHeap[*tuple[Any, ...]]"
+    timers: CallHeap[*tuple[Any, ...]]
     call: Callable[..., None] | None
 
     def cancel(self) -> None:
@@ -30,7 +29,7 @@ class TimedCall(msgspec.Struct, eq=False):
             self.timers.note_cancelled()
 
 
-class CallHeap(Generic[*Args]):
+class CallHeap[*Args]:
     """The timer heap of both clients and brokers. `Args` are the arguments of each callback.
 
     Calls run in order of their deadlines, and in order of registration if those are equal.

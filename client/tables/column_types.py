@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from decimal import Decimal
 from types import NoneType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 from uuid import UUID
 
 import msgspec
@@ -52,7 +52,7 @@ _INTERVAL = re.compile(r"P(?:(-?\d+)M)?(-?\d+)DT(-?)([\d.]+)S")
 _MISLEADING_STORAGE = {"pandas.period", "pandas.interval", "arrow.parquet.variant"}
 """Extension types that do not store their values. A period, for example, is stored as a count."""
 
-Converted: TypeAlias = "list[Any] | pa.Array"
+type Converted = list[Any] | pa.Array
 """Objects that msgspec encodes without loss, or an array whose Python objects are such."""
 
 

@@ -187,7 +187,7 @@ def _split_pandas(pandas: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:
     return rest, objects
 
 
-def _arrow_keys(table: Any, position: int) -> "pa.Array | None":
+def _arrow_keys(table: Any, position: int) -> pa.Array | None:
     pandas = sys.modules.get("pandas")
     is_pandas = pandas is not None and isinstance(table, pandas.DataFrame)
     return to_arrow(table.iloc[:, position]) if is_pandas else None

@@ -151,7 +151,7 @@ class Shape:
             return all(one._is_settled() for one in self._fields.values())
         return self._items._is_settled() if self._items else self._kinds == {bool}
 
-    def _unsettled_columns(self, values: Iterable[Any]) -> Iterator[tuple["Shape", list[Any]]]:
+    def _unsettled_columns(self, values: Iterable[Any]) -> Iterator[tuple[Shape, list[Any]]]:
         """Take values of `_json_type` apart, and yield each part of type `Any` with its shape."""
         if self._is_settled():
             return
@@ -209,7 +209,7 @@ class Shape:
         log.warning("field %r has %s, so its column holds each value as JSON text", path, what)
         return pa.field(name, pa.string(), metadata=JSON_TEXT)
 
-    def _type(self, path: str) -> "pa.DataType | None":
+    def _type(self, path: str) -> pa.DataType | None:
         kinds = self._kinds
         if kinds == {dict}:
             return pa.struct(self.fields(f"{path}.")) if self._fields else None

@@ -69,7 +69,7 @@ class JsonBatchReader:
         return columns if _has_exact_floats(columns, values) else None
 
 
-def _type_to_read(field: pa.Field) -> "pa.DataType | None":
+def _type_to_read(field: pa.Field) -> pa.DataType | None:
     """Return the type to ask the reader for, or None if it cannot be trusted with this field."""
     kind = field.type
     if is_json_text(field) or not field.nullable:

@@ -27,7 +27,7 @@ def fits_arrow(column: Any) -> bool:
     return _have_one_type(column.dropna().tolist(), _MAX_DEPTH) and to_arrow(column) is not None
 
 
-def to_arrow(column: Any) -> "pa.Array | None":
+def to_arrow(column: Any) -> pa.Array | None:
     """Return a column in Arrow's common type for its cells, if there is one."""
     try:
         return pa.array(column)

@@ -76,7 +76,7 @@ class Scalars:
         """Return True if no further string can change the type."""
         return self._has_text and not self._time_types
 
-    def first_type(self) -> "pa.DataType | None":
+    def first_type(self) -> pa.DataType | None:
         """Return the first allowed type that holds every value exactly."""
         return next(filter(self._holds, self._allowed), None)
 
@@ -93,7 +93,7 @@ class Scalars:
         )
 
 
-def exact_type(values: list[Any], allowed: Iterable[pa.DataType]) -> "pa.DataType | None":
+def exact_type(values: list[Any], allowed: Iterable[pa.DataType]) -> pa.DataType | None:
     """Return the first allowed type that holds all of these values exactly."""
     scalars = Scalars(allowed)
     classes = set(map(type, values))

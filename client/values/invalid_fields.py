@@ -3,10 +3,12 @@
 from collections.abc import Callable, Iterator
 from itertools import islice
 from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin, get_type_hints
+from typing import Any, Union, get_args, get_origin
 
 import msgspec
 import msgspec.inspect
+
+from ringlog.client.values.annotations import bare, field_types
 
 MAX_FIELDS = 100
 
@@ -71,6 +73,7 @@ def _problems(value: object, kind: object, check: Check, path: str) -> Iterator[
 
 
 def _problems_inside(value: object, kind: Any, check: Check, prefix: str) -> Iterator[Problem]:  # noqa: ANN401 any annotation
+    kind = bare(kind)
     origin = get_origin(kind)
     arguments = [one for one in get_args(kind) if one is not NoneType]
     if origin in {Union, UnionType} and len(arguments) == 1:
@@ -82,7 +85,7 @@ def _problems_inside(value: object, kind: Any, check: Check, prefix: str) -> Ite
         for key, item in value.items():
             yield from _problems(item, arguments[1], check, f"{prefix}{key}")
     elif isinstance(value, dict) and isinstance(info := msgspec.inspect.type_info(kind), _CLASSES):
-        hints = get_type_hints(info.cls, include_extras=True)
+        hints = field_types(info.cls)
         for field in info.fields:
             name = field.encode_name
             if name in value:

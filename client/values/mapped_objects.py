@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 _Replace = Callable[["InstanceState[Any]"], object]
 
 
-def state_of(value: object) -> "InstanceState[Any] | None":
+def state_of(value: object) -> InstanceState[Any] | None:
     """Return the state of a mapped object, or else None."""
     if not is_mapped(type(value)):
         return None
@@ -34,11 +34,11 @@ def state_of(value: object) -> "InstanceState[Any] | None":
     return state if isinstance(state, orm.InstanceState) else None
 
 
-def states_in(value: object) -> list["InstanceState[Any]"]:
+def states_in(value: object) -> list[InstanceState[Any]]:
     """Return the states of the mapped objects in a value."""
     found = []
 
-    def note(state: "InstanceState[Any]") -> object:
+    def note(state: InstanceState[Any]) -> object:
         found.append(state)
         return state.obj()
 
@@ -58,12 +58,12 @@ def without_relationships(value: object) -> object:
     return _replaced(value, _columns_of_fields)
 
 
-def _columns_of_fields(state: "InstanceState[Any]") -> object:
+def _columns_of_fields(state: InstanceState[Any]) -> object:
     cls: type = state.class_
     return _columns(state) if field_names(cls) else state.obj()
 
 
-def related_names(mapper: "Mapper[Any]") -> set[str]:
+def related_names(mapper: Mapper[Any]) -> set[str]:
     """Return the attributes that read other rows: relationships, and subqueries."""
     subqueries = (one.key for one in mapper.column_attrs if _has_subquery(one.columns[0]))
     return {*mapper.relationships.keys(), *subqueries}
@@ -81,7 +81,7 @@ def _has_subquery(expression: Any) -> bool:
     )
 
 
-def _columns(state: "InstanceState[Any]") -> object:
+def _columns(state: InstanceState[Any]) -> object:
     instance: Any = state.obj()
     mapper = state.mapper
     if is_pydantic(mapper.class_):

@@ -7,7 +7,7 @@ left to pydantic, which is imported only after the application has passed one of
 import json
 import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, is_dataclass
 from enum import Enum
 from functools import lru_cache, partial
 from types import CoroutineType
@@ -17,11 +17,28 @@ import msgspec
 import msgspec.inspect
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.record import Record
+from ringlog.client.values.annotations import (
+    UNDEFINED_HINT,
+    bare,
+    check_aliases_in_fields,
+    resolve,
+    walk,
+)
 from ringlog.client.values.invalid_fields import raise_if_several
 from ringlog.client.values.models import converter
 from ringlog.client.values.numpy_values import is_numpy_or_pandas, to_standard
 from ringlog.client.values.unions import TAG_HINT, LookAlike, class_union
-from ringlog.client.values.value_types import is_pydantic, names_pydantic, parts
+from ringlog.client.values.value_types import (
+    ModelBytesType,
+    RecordType,
+    describe,
+    describe_field,
+    is_pydantic,
+    names_pydantic,
+    options,
+    parts,
+)
 
 Decode = Callable[[bytes | None], object]
 
@@ -64,7 +81,7 @@ def to_builtins(value: object, kind: object = None) -> object:
     """Convert a value, which will be read as `kind`, to the dicts, lists and scalars of JSON."""
     if is_pydantic(type(value)):
         return dump_other(value)  # msgspec would take a pydantic dataclass for a plain one
-    if kind is not None and names_pydantic(kind) and not is_pydantic(kind):
+    if kind is not None and names_pydantic(kind) and not is_pydantic(bare(kind)):
         return converter(kind).dump(value)
     return msgspec.to_builtins(value, str_keys=True, enc_hook=dump_other)
 
@@ -76,8 +93,27 @@ def own_decoder(cls: object) -> Callable[[bytes], object] | None:
         if getattr(cls, "__parameters__", ()) or any(_unknown_classes(cls)):
             return None
         return json_decoder(cls)
-    except TypeError, NameError:
+    except TypeError, NameError, RecursionError:
         return None
+
+
+def usable_type(given: object) -> Any:  # noqa: ANN401 any annotation
+    """Resolve a type for values. Raises NameError or TypeError if every value would fail."""
+    kind = resolve(given)
+    try:
+        infos = (describe(kind),) if names_pydantic(kind) else _described(kind)
+    except RecursionError:
+        raise TypeError("only pydantic can read a type alias that contains itself") from None
+    for part in () if names_pydantic(kind) else parts(infos, set()):
+        if isinstance(part, msgspec.inspect.CustomType) and is_pydantic(part.cls):
+            describe(part.cls)  # raises for an undefined name
+        elif isinstance(part, RecordType | msgspec.inspect.NamedTupleType):
+            check_aliases_in_fields(get_origin(part.cls) or part.cls)
+    classes = [getattr(one, "cls", None) for info in infos for one in options(info)]
+    if any((get_origin(cls) or cls) is Record for cls in classes):
+        # All its fields have defaults, so any JSON object would pass as a blank record.
+        raise TypeError("a Record holds the value, and is not the value's type")
+    return kind
 
 
 def json_decoder(kind: object) -> Callable[[bytes], object]:
@@ -112,23 +148,21 @@ def from_builtins(value: object, kind: object) -> Any:  # noqa: ANN401 a value o
         raise
 
 
-def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decode:
+def typed_deserializer(given: object, deserializer: Decode | str | None) -> Decode:
     """Return the deserializer for a consumer's `value_type` and `value_deserializer`.
 
     Raises:
         InvalidArgument: No value could be decoded as `kind`, so every record would fail.
     """
     try:
+        kind = usable_type(given)
         if callable(deserializer):
-            if not names_pydantic(kind):
-                _described(kind)
             return partial(_convert_result, deserializer, kind)
-        if deserializer is None and kind in (bytes, bytes | None):
-            return partial(_decode, bytes, kind)
-        if deserializer is None and kind in (str, str | None):
-            return partial(_decode, bytes.decode, kind)
+        if deserializer is None and (read := _raw_reader(kind)):
+            return partial(_decode, read, kind)
         for unknown in _unknown_classes(kind):
             raise TypeError(f"{unknown!r} cannot be read from JSON")
+        _check_bytes_beside_models(kind)
         parse = json_decoder(kind)
         decode = partial(_decode, parse, kind)
         return decode if _runs_application_code(kind) else PureDeserializer(decode, parse)
@@ -137,11 +171,45 @@ def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decod
             "use a dataclass, a msgspec struct, a pydantic 2 model or a type such as list[int], or "
             "set value_deserializer to a function"
         )
-        if isinstance(error, LookAlike):
+        if isinstance(error, NameError):
+            hint = UNDEFINED_HINT
+        elif isinstance(error, LookAlike):
             hint = TAG_HINT
         elif "union" in str(error):
             hint = "a union inside another type needs tagged msgspec structs, or pydantic models"
-        raise InvalidArgument(f"unsupported value_type {kind!r}: {error}", hint=hint) from error
+        cause = str(error).partition("\n")[0]  # pydantic adds a link
+        raise InvalidArgument(f"unsupported value_type {given!r}: {cause}", hint=hint) from error
+
+
+def _check_bytes_beside_models(kind: object) -> None:
+    """Raise TypeError if pydantic would read a dataclass's bytes as text. msgspec writes base64."""
+    classes = (one for one in walk(kind, set()) if isinstance(one, type))
+    plain = [one for one in classes if is_dataclass(one) and not is_pydantic(one)]
+    for cls in plain if names_pydantic(kind) else ():
+        found = parts(describe_field(cls), set())
+        if any(isinstance(one, ModelBytesType) and one.is_base64 is None for one in found):
+            raise TypeError(
+                f"pydantic would misread the bytes in {cls.__name__}; make it a pydantic model too"
+            )
+
+
+def is_text(kind: object) -> bool:
+    """Return True for a resolved type whose values are read as plain text, not as JSON."""
+    return bare(kind) in (str, str | None)
+
+
+def is_binary(kind: object) -> bool:
+    """Return True for a resolved type whose values stay bytes."""
+    return bare(kind) in (bytes, bytes | None)
+
+
+def _raw_reader(kind: object) -> Callable[[bytes], object] | None:
+    """Return the function that reads text or bytes, or None for any other type."""
+    if not is_text(kind) and not is_binary(kind):
+        return None
+    read: Callable[[bytes], object] = bytes.decode if is_text(kind) else bytes
+    may_have_constraints = bare(kind) != kind
+    return (lambda data: convert(read(data), kind)) if may_have_constraints else read
 
 
 def _described(kind: object) -> tuple[msgspec.inspect.Type, ...]:

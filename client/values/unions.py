@@ -7,12 +7,13 @@ could pass as another class that has fewer fields.
 from collections.abc import Callable
 from functools import lru_cache
 from itertools import combinations
-from types import NoneType, UnionType
-from typing import Any, Union, get_args, get_origin
+from types import NoneType
+from typing import Annotated, Any, Union, get_args, get_origin
 
 from msgspec import inspect
 
 from ringlog.client.values import value_types as vt
+from ringlog.client.values.annotations import bare
 
 TAG_HINT = 'give each class a field such as kind: Literal["deposit"]'
 
@@ -66,20 +67,21 @@ class ClassUnion:
 
 def class_union(kind: object) -> ClassUnion | None:
     """Return None unless `kind` is such a union. Raises TypeError."""
-    return _class_union(kind) if get_origin(kind) in {Union, UnionType} else None
+    if get_origin(kind) is Annotated:
+        kind = get_args(kind)[0]
+    return _class_union(kind) if get_origin(kind) is Union else None
 
 
 @lru_cache(maxsize=256)
 def _class_union(kind: object) -> ClassUnion | None:
-    classes = [one for one in get_args(kind) if one is not NoneType]
+    members = get_args(bare(kind))
+    classes = [one for one in members if one is not NoneType]
     if len(classes) < 2 or vt.names_pydantic(kind):
         return None
     records = vt.records_in(list(map(inspect.type_info, classes)))
     if len(records) < len(classes) or all(getattr(one, "tag_field", None) for one in records):
         return None
-    return ClassUnion(
-        dict(zip(classes, records, strict=True)), allows_none=NoneType in get_args(kind)
-    )
+    return ClassUnion(dict(zip(classes, records, strict=True)), allows_none=NoneType in members)
 
 
 @lru_cache(maxsize=256)

@@ -15,6 +15,7 @@ from uuid import UUID
 import msgspec
 
 from ringlog.client.values import value_types as vt
+from ringlog.client.values.annotations import bare
 from ringlog.client.values.numpy_values import is_numpy_or_pandas, to_standard
 from ringlog.client.values.unions import TAG_HINT, has_similar_classes
 
@@ -107,7 +108,8 @@ class ReadBack:
 
 def is_stand_in(value: object, kind: object) -> bool:
     """Return whether a value is sent as a class with fields that is not its own."""
-    return isinstance(kind, type) and field_names(kind) is not None and type(value) is not kind
+    cls = bare(kind)
+    return isinstance(cls, type) and field_names(cls) is not None and type(value) is not cls
 
 
 def _place_of(error: BaseException) -> str:

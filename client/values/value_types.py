@@ -8,10 +8,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
 from types import UnionType
-from typing import TYPE_CHECKING, Annotated, Any, Union, get_args, get_origin, get_type_hints
+from typing import TYPE_CHECKING, Annotated, Any, Union, get_args, get_origin, is_typeddict
 
 import msgspec
 from msgspec import inspect
+
+from ringlog.client.values.annotations import field_types, is_alias, resolve, unfold, walk
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -46,7 +48,7 @@ def is_pydantic(kind: object) -> bool:
 
 def names_pydantic(kind: object) -> bool:
     """Return True for a pydantic class, and for a union or container of one."""
-    return is_pydantic(kind) or any(map(names_pydantic, get_args(kind)))
+    return is_pydantic(kind) or any(map(is_pydantic, walk(kind, set())))
 
 
 def is_model_of(value: object, kind: object) -> bool:
@@ -74,22 +76,28 @@ def model_fields(cls: Any) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=256)
-def adapter(kind: Any) -> "TypeAdapter[object]":
-    """Return pydantic's validator and serializer of a type."""
+def adapter(kind: Any) -> TypeAdapter[object]:
+    """Return pydantic's validator and serializer of a type. Raises NameError and TypeError."""
     from pydantic import TypeAdapter  # imported late: pydantic is optional
 
-    return TypeAdapter(kind)
+    found = TypeAdapter(kind)
+    found.rebuild()  # pydantic accepts an undefined name, and would raise only at each value
+    return found
 
 
 @lru_cache(maxsize=256)
 def describe(kind: Any) -> inspect.Type:
-    """Describe a type. Look into the result with `options`. Raises TypeError."""
-    return _in_pydantic(kind, {}) if names_pydantic(kind) else inspect.type_info(kind)
+    """Describe a resolved type. Look into it with `options`. Raises NameError and TypeError."""
+    if not names_pydantic(kind):
+        return inspect.type_info(kind)
+    info = _in_pydantic(kind, {})
+    adapter(kind)  # so that no description of an unfinished model is cached
+    return info
 
 
 def describe_field(annotation: Any) -> inspect.Type:
     """Describe the type of a field in a pydantic class."""
-    return _in_pydantic(annotation, {})
+    return _in_pydantic(resolve(annotation), {})
 
 
 def options(info: inspect.Type) -> list[inspect.Type]:
@@ -165,7 +173,7 @@ def _in_pydantic(hint: Any, known: dict[object, inspect.Type]) -> inspect.Type:
     """Describe a type that pydantic converts. It allows unions that msgspec refuses."""
     inner = partial(_in_pydantic, known=known)
     origin = get_origin(hint)
-    arguments = get_args(hint)
+    arguments = () if is_typeddict(origin) else get_args(hint)  # it would pass as a container
     if origin is Annotated:
         return inner(arguments[0])
     if origin in {Union, UnionType}:
@@ -180,7 +188,18 @@ def _in_pydantic(hint: Any, known: dict[object, inspect.Type]) -> inspect.Type:
         return ModelBytesType()
     if is_pydantic(hint):
         return known.get(hint) or _model(hint, known)
+    if is_alias(hint):
+        return known.get(hint) or _recursive_alias(hint, known)
     return _other(hint, known)
+
+
+def _recursive_alias(hint: Any, known: dict[object, inspect.Type]) -> inspect.Type:
+    """Describe the classes in an alias that contains itself. One without classes is any JSON."""
+    known[hint] = inspect.AnyType()  # where it contains itself
+    info = _in_pydantic(unfold(hint), known)
+    if any(isinstance(one, RecordType) for one in parts(info, set())):
+        known[hint] = info
+    return known[hint]
 
 
 def _other(hint: Any, known: dict[object, inspect.Type]) -> inspect.Type:
@@ -190,7 +209,7 @@ def _other(hint: Any, known: dict[object, inspect.Type]) -> inspect.Type:
         info = inspect.type_info(hint)
         if isinstance(info, inspect.DataclassType | inspect.TypedDictType):
             known[hint] = info
-            hints = get_type_hints(hint)
+            hints = field_types(hint)
             for field in info.fields:
                 field.type = _in_pydantic(hints[field.name], known)
         if not isinstance(info, inspect.CustomType | inspect.BytesType):
@@ -205,7 +224,7 @@ def _model(cls: Any, known: dict[object, inspect.Type]) -> inspect.Type:
         cls.model_rebuild(raise_errors=False)  # resolves the names of classes defined later
     if getattr(cls, "__pydantic_root_model__", False):
         known[cls] = inspect.AnyType()  # where it contains itself
-        known[cls] = _in_pydantic(cls.model_fields["root"].annotation, known)
+        known[cls] = _in_pydantic(resolve(cls.model_fields["root"].annotation), known)
         return known[cls]
     config = getattr(cls, "model_config", None) or getattr(cls, "__pydantic_config__", {})
     model = ModelType(cls, forbid_unknown_fields=config.get("extra") == "forbid")
@@ -213,12 +232,14 @@ def _model(cls: Any, known: dict[object, inspect.Type]) -> inspect.Type:
     serializers = cls.__pydantic_decorators__.field_serializers.values()
     rewritten = {name for one in serializers for name in one.info.fields}
     for name, given in model_fields(cls).items():
-        is_rewritten = name in rewritten or _REWRITING & {type(m).__name__ for m in given.metadata}
+        hint = resolve(given.annotation)
+        marks = [*given.metadata, *getattr(hint, "__metadata__", ())]
+        is_rewritten = name in rewritten or _REWRITING & {type(one).__name__ for one in marks}
         has_default = not given.is_required() and given.default_factory is None
         field = inspect.Field(
             name=name,
             encode_name=given.serialization_alias or name,
-            type=inspect.AnyType() if is_rewritten else _in_pydantic(given.annotation, known),
+            type=inspect.AnyType() if is_rewritten else _in_pydantic(hint, known),
             required=given.is_required(),
             default=given.default if has_default else msgspec.NODEFAULT,
             default_factory=given.default_factory or msgspec.NODEFAULT,

@@ -175,17 +175,7 @@ def make_replication_plan(
     moves = (*topic.moves(), *_owned_moves(layout, factors, lowered=owned if allow_fewer else ()))
     if not moves:
         raise PlanRefused(f"topic {name!r} already has replication factor {current}")
-    return Plan(
-        plan_id=plan_id,
-        kind=PlanKind.REPLICATION,
-        broker_id=NO_BROKER,
-        by_broker_id=NO_BROKER,
-        weight=0,
-        registry_version=state.version,
-        created_ms=now_ms,
-        moves=moves,
-        replicas=layout.replicas,
-    )
+    return _replication_plan(moves, layout, state, plan_id, now_ms)
 
 
 def make_growth_plan(
@@ -197,6 +187,13 @@ def make_growth_plan(
 ) -> Plan:
     """Compute a plan that raises several topics to `factors`. There must be enough `brokers`."""
     layout = Layout(state, brokers)
+    moves = tuple(_owned_moves(layout, factors, lowered=()))
+    return _replication_plan(moves, layout, state, plan_id, now_ms)
+
+
+def _replication_plan(
+    moves: tuple[Move, ...], layout: Layout, state: RegistryState, plan_id: str, now_ms: int
+) -> Plan:
     return Plan(
         plan_id=plan_id,
         kind=PlanKind.REPLICATION,
@@ -205,7 +202,7 @@ def make_growth_plan(
         weight=0,
         registry_version=state.version,
         created_ms=now_ms,
-        moves=tuple(_owned_moves(layout, factors, lowered=())),
+        moves=moves,
         replicas=layout.replicas,
     )
 

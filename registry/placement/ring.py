@@ -10,12 +10,10 @@ import hashlib
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 VNODES: Final = 128
 """Number of virtual nodes per unit of broker weight."""
-
-Owner = TypeVar("Owner")
 
 
 def point_of(text: str) -> int:
@@ -23,7 +21,7 @@ def point_of(text: str) -> int:
     return int(hashlib.md5(text.encode(), usedforsecurity=False).hexdigest()[:8], 16)
 
 
-class Ring(Generic[Owner]):
+class Ring[Owner]:
     """An immutable hash ring in which each owner can have many points."""
 
     __slots__ = ("_owner_count", "_owners", "_points")

@@ -39,7 +39,7 @@ class Crowding(NamedTuple):
     rack: int
     host: int
 
-    def is_within(self, other: "Crowding") -> bool:
+    def is_within(self, other: Crowding) -> bool:
         """Return True if neither number is higher than that of `other`."""
         return self.rack <= other.rack and self.host <= other.host
 

@@ -22,7 +22,8 @@ import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from itertools import batched
+from typing import Final
 
 import msgspec
 from kazoo.client import KazooClient
@@ -45,8 +46,6 @@ from kazoo.security import ACL, Id, Permissions
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.zookeeper.kazoo_handler import Handler, ZooKeeperSettings
 from ringlog.registry.zookeeper.znodes import Check, Create, Delete, Op, SetData
-
-T = TypeVar("T")
 
 RETRY_S: Final = 0.001
 PIPELINE: Final = 200
@@ -251,8 +250,7 @@ class ZooKeeperLink:
         May raise LinkLost or RegistryRefused.
         """
         found: list[Node | None] = []
-        for start in range(0, len(paths), PIPELINE):
-            part = paths[start : start + PIPELINE]
+        for part in batched(paths, PIPELINE, strict=False):
             for path, result in [(path, self._client.get_async(path)) for path in part]:
                 try:
                     data, stat = self._wait(result, path)
@@ -285,8 +283,7 @@ class ZooKeeperLink:
     def open_to_world(self, paths: Sequence[str]) -> list[str]:
         """Return the paths whose ACL grants `world` more than read access. May raise LinkLost."""
         found = []
-        for start in range(0, len(paths), PIPELINE):
-            part = paths[start : start + PIPELINE]
+        for part in batched(paths, PIPELINE, strict=False):
             for path, result in [(path, self._client.get_acls_async(path)) for path in part]:
                 try:
                     acls, _ = self._wait(result, path)
@@ -411,7 +408,7 @@ class ZooKeeperLink:
             reason = Reason.MISSING
         raise Rejected(index, reason, operation) from error
 
-    def _wait(self, result: "AsyncResult[T]", path: str) -> T:
+    def _wait[T](self, result: AsyncResult[T], path: str) -> T:
         sent_ms = monotonic_ms()
         left_ms = self.patience_ms
         # With a long session timeout, a request without an answer would hold up a shutdown.
@@ -508,7 +505,7 @@ class ZooKeeperLink:
         connection._connect = connect_and_report  # type: ignore[method-assign]  # noqa: SLF001
 
 
-def once_it_can(
+def once_it_can[T](
     make: Callable[[], T], settings: ZooKeeperSettings, stopping: Callable[[], bool]
 ) -> T:
     """Call `make`, and retry while it raises OSError for lack of file descriptors.

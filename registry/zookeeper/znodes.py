@@ -28,7 +28,7 @@ Format 2 added the optional `directories` of topics and partitions. Format 3 add
 """
 
 from collections.abc import Iterable
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 import msgspec
 from msgspec import Meta
@@ -76,7 +76,6 @@ FIXED_NODES: Final = (
 )
 """The znodes that every registry has, with parents before their children."""
 
-T = TypeVar("T", bound=msgspec.Struct)
 
 Item = TopicInfo | DeletedTopic | AccessState
 """A part of the registry state that has a znode of its own."""
@@ -132,7 +131,7 @@ class Journal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     recent: tuple[JournalEntry, ...] = ()
     format: int = FORMAT
 
-    def extended(self, stamp: str, paths: Iterable[str]) -> "Journal":
+    def extended(self, stamp: str, paths: Iterable[str]) -> Journal:
         """Return a copy of the journal with one more change."""
         entry = JournalEntry(self.version + 1, stamp, tuple(paths))
         return Journal(entry.version, stamp, (*self.recent, entry)[-MAX_RECENT:])
@@ -285,7 +284,7 @@ def encode(path: str, node: msgspec.Struct) -> bytes:
     )
 
 
-def decode(path: str, data: bytes, node: type[T], newest: int = FORMAT) -> T:
+def decode[T: msgspec.Struct](path: str, data: bytes, node: type[T], newest: int = FORMAT) -> T:
     """Decode znode data into a struct with a `format` field. Raise BadZnode if it is invalid."""
     if len(data) > MAX_NODE_BYTES:
         raise BadZnode(path, f"it has {len(data)} bytes; the limit is {MAX_NODE_BYTES}")

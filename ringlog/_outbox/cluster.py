@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ringlog._outbox import position
 from ringlog._outbox.logs import log
@@ -10,8 +10,6 @@ from ringlog._outbox.position import Position
 from ringlog.client import Admin, BatchProducer, Consumer, errors
 from ringlog.client.fetch.gaps import accept_gaps
 from ringlog.storage.shell import shell_command
-
-T = TypeVar("T")
 
 _CLIENT_ID = "ringlog-outbox"
 
@@ -45,7 +43,7 @@ class Cluster(NamedTuple):
         record = self._read(topic, position.last_record)
         return None if record is None else record.offset
 
-    def _read(self, topic: str, read: Callable[[Consumer, str], T]) -> T:
+    def _read[T](self, topic: str, read: Callable[[Consumer, str], T]) -> T:
         with Consumer(
             bootstrap_servers=self.servers,
             standby_servers=self.standby_servers,

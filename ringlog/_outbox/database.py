@@ -13,11 +13,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 from ringlog.client.network.engine import monotonic_ms
-
-T = TypeVar("T")
 
 DEADLINE_MS = 15_000
 MAX_THREADS = 100
@@ -53,7 +51,7 @@ class Connection(Protocol):
 
 
 class _Answer(NamedTuple):
-    worker: "_Worker"
+    worker: _Worker
     value: object
     error: BaseException | None
 
@@ -131,7 +129,7 @@ class Database(ABC):
             self._worker.join(_CLOSE_S)
         self._worker = None
 
-    def _call(self, kind: str, call: Callable[[Connection], T]) -> T:
+    def _call[T](self, kind: str, call: Callable[[Connection], T]) -> T:
         self.busy_since_ms = monotonic_ms()
         try:
             self._worker = self._worker or self._connect()

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from kombu.exceptions import OperationalError
 
@@ -15,9 +14,6 @@ from ringlog.client.errors import (
     ReadOnly,
     RinglogError,
 )
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class ConnectionLost(NoBrokerReachable, OperationalError, retriable=True):
@@ -36,7 +32,7 @@ class OnStandby(ReadOnly, OperationalError, wire=ErrorCode.READ_ONLY):
     """The site is not the primary."""
 
 
-def for_kombu(call: Callable[P, T]) -> Callable[P, T]:
+def for_kombu[**P, T](call: Callable[P, T]) -> Callable[P, T]:
     """Make a function report passing failures as connection errors, which kombu retries."""
 
     @wraps(call)

@@ -5,7 +5,7 @@ import math
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from ringlog._logs import contain_errors
 from ringlog.celery.options import Options
@@ -36,8 +36,6 @@ RETRY_WAIT_S = 0.25
 OUTAGE_EXPIRY_S = 10
 
 log = contain_errors(logging.getLogger("ringlog.celery"))
-
-T = TypeVar("T")
 
 
 class _BorrowingAdmin(Admin):
@@ -160,5 +158,5 @@ class Link:
         steps = operations.send_request(ANY_BROKER, MetadataRequest(topics), timeout_ms=timeout_ms)
         return self._run(steps).expect(MetadataResponse)
 
-    def _run(self, steps: operations.Steps[T]) -> T:
+    def _run[T](self, steps: operations.Steps[T]) -> T:
         return operations.run(self._client, None, steps)

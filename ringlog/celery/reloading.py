@@ -14,7 +14,6 @@ from typing import Any
 from celery import platforms
 
 from ringlog.client.network import shutdown
-from ringlog.client.runtime import io_log
 
 
 @cache
@@ -28,7 +27,6 @@ def prepare_for_reload() -> None:
 
 def _reload(hook: Callable[[], None]) -> None:
     shutdown.close_all()  # `execv` would drop the records that the application has yet to deliver
-    io_log.flush()
     # That leaves libzmq running for an open `Admin`, or for a client that did not close in time.
     platforms.close_open_fds = _close_at_exec
     hook()

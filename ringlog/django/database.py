@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
-from typing import Any, TypeVar
+from typing import Any
 
 from django import db
 from django.apps import apps
@@ -13,8 +13,6 @@ from ringlog._outbox.database import Connection, Database, DatabaseFailed, Resul
 from ringlog._outbox.sql import check_schema
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.network.engine import monotonic_ms
-
-T = TypeVar("T")
 
 SETTING = "RINGLOG_OUTBOX_DATABASE"
 FROM_SETTING = ""
@@ -108,7 +106,7 @@ class DjangoDatabase(Database):
         self._borrowed: _Connection | None = None
         self._has_timed_out = False
 
-    def _call(self, kind: str, call: Callable[[Connection], T]) -> T:
+    def _call[T](self, kind: str, call: Callable[[Connection], T]) -> T:
         if self._has_deadline:
             return super()._call(kind, call)
         self.busy_since_ms = monotonic_ms()

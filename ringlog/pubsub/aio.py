@@ -9,7 +9,7 @@ import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import Executor, Future
-from typing import Any, Generic, Self, TypeVar
+from typing import Any, Self
 
 from ringlog.client.aio import timers
 from ringlog.client.aio.iterators import Repeating
@@ -21,9 +21,6 @@ from ringlog.pubsub.send_queue import SendQueue
 from ringlog.pubsub.sync import POLL_S, Consumer, Message, Producer, PubSub, get_pubsub
 from ringlog.pubsub.thread_pools import Serial, pools_for
 
-T = TypeVar("T")
-_Client = TypeVar("_Client", bound=Producer[Any] | Consumer[Any])
-
 _QUIET_S = 10.0
 """How often a consumer polls although its receiver has reported no change."""
 
@@ -32,7 +29,7 @@ class _Threaded:
     def __init__(self, threads: Executor) -> None:
         self._threads = threads
 
-    async def _run(self, call: Callable[..., T], *args: object) -> T:
+    async def _run[T](self, call: Callable[..., T], *args: object) -> T:
         """Run a call that completes even if the awaiting task is cancelled."""
         return await asyncio.shield(asyncio.wrap_future(self._threads.submit(call, *args)))
 
@@ -46,7 +43,7 @@ class _Threaded:
         await self.close()
 
 
-class AsyncProducer(_Threaded, Generic[T]):
+class AsyncProducer[T](_Threaded):
     """Sends messages to one topic, in the order of the `send` calls."""
 
     def __init__(self, producer: Producer[T]) -> None:
@@ -122,8 +119,11 @@ class _Changes:
         await self._waiters.wait(timeout, check)
 
 
-class AsyncConsumer(_Threaded, Generic[T]):
-    """Receives the messages of one subscription. `async for` iterates until it is closed."""
+class AsyncConsumer[T](_Threaded):
+    """Receives the messages of one subscription. `async for` iterates until it is closed.
+
+    `AsyncPubSub.create_consumer` returns it. To read records, use `ringlog.client.AsyncConsumer`.
+    """
 
     def __init__(self, consumer: Consumer[T]) -> None:
         self._poller, slow = pools_for(consumer.backend)
@@ -200,7 +200,7 @@ class AsyncPubSub(_Threaded):
         super().__init__(pools_for(pubsub.backend, threads=8).slow)
         self._pubsub = pubsub
 
-    async def create_producer(
+    async def create_producer[T](
         self,
         topic: str | Topic,
         schema: type[T],
@@ -210,7 +210,7 @@ class AsyncPubSub(_Threaded):
         create = functools.partial(self._pubsub.create_producer, topic, schema, **options)
         return AsyncProducer(await self._create(create))
 
-    async def create_consumer(
+    async def create_consumer[T](
         self,
         topic: str | Topic,
         subscription: str,
@@ -228,16 +228,18 @@ class AsyncPubSub(_Threaded):
 
         return AsyncConsumer(await self._create(create))
 
-    async def subscribe(
+    async def subscribe[T](
         self, topic: str | Topic, schema: type[T], **options: Any
     ) -> AsyncConsumer[T]:
         """Return a consumer with a temporary subscription of its own."""
         return await self.create_consumer(topic, "subscriber", schema, temporary=True, **options)
 
-    async def _create(self, create: Callable[[], _Client]) -> _Client:
+    async def _create[Client: Producer[Any] | Consumer[Any]](
+        self, create: Callable[[], Client]
+    ) -> Client:
         """Close the new client if the call is cancelled, or it would keep its subscription busy."""
 
-        def discard(done: Future[_Client]) -> None:
+        def discard(done: Future[Client]) -> None:
             if not done.cancelled() and done.exception() is None:
                 threading.Thread(target=done.result().close).start()
 

@@ -33,11 +33,14 @@ class Outbox:
         self._bytes = 0
         self._draining = False
         self._sent_at = monotonic()
+        from ringlog.client.hooks import os_exit, uvicorn_signal
         from ringlog.client.network import shutdown  # it loads ZeroMQ
         from ringlog.client.runtime import forks
 
         forks.notice()  # it empties `buffers`
         shutdown.buffers.add(self)
+        os_exit.install()
+        uvicorn_signal.install()
 
     def put(self, body: bytes, properties: Mapping[str, str]) -> None:
         """Add a message. If the buffer is full, wait only as long as the broker takes messages."""

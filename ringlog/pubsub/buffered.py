@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Generic, Literal, Self, TypeVar, get_args
+from typing import Any, Literal, Self, get_args
 
 from ringlog._logs import contain_errors
 from ringlog.client.aio import timers
@@ -17,11 +17,10 @@ from ringlog.pubsub.sync import Message, PubSub
 
 log = contain_errors(logging.getLogger(__name__))
 
-T = TypeVar("T")
 Backpressure = Literal["block", "drop_oldest", "drop_new"]
 
 
-class _Pump(Generic[T]):
+class _Pump[T]:
     """Moves messages in a background task between `start` and `stop`."""
 
     def __init__(
@@ -55,7 +54,7 @@ class _Pump(Generic[T]):
         await self.stop()
 
 
-class Publisher(_Pump[T]):
+class Publisher[T](_Pump[T]):
     """Buffers up to `max_size` messages in memory and sends them in order in the background."""
 
     def __init__(
@@ -146,7 +145,7 @@ class Publisher(_Pump[T]):
 
 
 @dataclass
-class _Offer(Generic[T]):
+class _Offer[T]:
     """A message whose value is in the recipients' queues."""
 
     message: Message[T]
@@ -155,7 +154,7 @@ class _Offer(Generic[T]):
     is_taken: bool = False
 
 
-class _Recipient(asyncio.Queue[T]):
+class _Recipient[T](asyncio.Queue[T]):
     """A recipient's queue, which reports each offer that leaves it."""
 
     def __init__(self, max_size: int, on_left: Callable[[_Offer[T]], None]) -> None:
@@ -191,7 +190,7 @@ class _Recipient(asyncio.Queue[T]):
         return offers
 
 
-class Subscriber(_Pump[T]):
+class Subscriber[T](_Pump[T]):
     """Distributes the messages of one subscription to queues in this process.
 
     A message is acknowledged once each of its recipients has taken the value from its queue.

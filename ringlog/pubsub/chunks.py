@@ -12,11 +12,12 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
+from ringlog.client.fetch.parsed_values import CHUNKS_HEADER
 from ringlog.pubsub.backend import Backend, Delivery
 from ringlog.pubsub.errors import SchemaError
 from ringlog.pubsub.names import Topic
 
-CHUNKS_PROPERTY = "ringlog.chunks"
+CHUNKS_PROPERTY = CHUNKS_HEADER
 MAX_MESSAGE_BYTES = 256_000_000
 
 _CHUNK_BYTES = 4_000_000

@@ -7,25 +7,30 @@ import math
 import types
 import typing
 from collections.abc import Mapping
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
+from ringlog.client.values.annotations import field_types, resolve
 from ringlog.client.values.mapped_objects import without_relationships
 from ringlog.client.values.models import attributes_in_model, converter, spells_nan
 from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
-from ringlog.client.values.typed_values import dump_other, json_decoder, load_model, to_builtins
+from ringlog.client.values.typed_values import (
+    dump_other,
+    json_decoder,
+    load_model,
+    to_builtins,
+    usable_type,
+)
 from ringlog.client.values.value_comparison import ReadBack, is_stand_in
 from ringlog.client.values.value_types import is_model_of, names_pydantic
 from ringlog.pubsub.errors import SchemaError
-
-T = TypeVar("T")
 
 _SCALARS = frozenset({str, int, float, bool, bytes})
 _BINARY = (bytes, bytearray)
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """Encodes and decodes the messages of one schema. The schema `bytes` passes them unchanged."""
 
     checks_types = True
@@ -35,14 +40,17 @@ class Codec(Generic[T]):
         self, schema: type[T], *, convert_text: bool = False, check_every_value: bool = False
     ) -> None:
         self._read_back = ReadBack(every_value=check_every_value)
-        self._is_pydantic = names_pydantic(schema)
         self._convert_text = convert_text
-        self.schema = schema
         self._name = getattr(schema, "__name__", repr(schema))
         try:
-            self._decode = json_decoder(schema)
+            self._with_constraints = usable_type(schema)
+            self._decode = json_decoder(self._with_constraints)
         except (TypeError, NameError) as error:
             raise TypeError(f"{self._name} cannot be used as a schema: {error}") from error
+        self.schema: type[T] = resolve(schema, keeps_metadata=False)
+        self._is_pydantic = names_pydantic(self.schema)
+        if self.schema is bytes:
+            self._decode = functools.partial(msgspec.convert, type=self._with_constraints)
 
     def encode(self, message: T) -> bytes:
         """Check a message against the schema and encode it."""
@@ -63,7 +71,7 @@ class Codec(Generic[T]):
         return body
 
     def _with_pydantic(self, message: T) -> bytes:
-        schema: object = self.schema
+        schema = self._with_constraints
         cls: type = type(message)
         is_valid = is_model_of(message, schema)
         is_checked = is_valid and not self._read_back.is_due(message)
@@ -87,7 +95,7 @@ class Codec(Generic[T]):
 
     def _validate(self, data: object) -> None:
         msgspec.convert(
-            data, self.schema, builtin_types=_BINARY, str_keys=True, dec_hook=load_model
+            data, self._with_constraints, builtin_types=_BINARY, str_keys=True, dec_hook=load_model
         )
 
     def _is_replaced(self, value: object) -> bool:
@@ -96,14 +104,17 @@ class Codec(Generic[T]):
 
     def decode(self, body: bytes) -> T:
         """Decode a message. Unknown fields are ignored, and missing ones get their defaults."""
-        if self.schema is bytes:
+        if self._with_constraints is bytes:
             return typing.cast("T", body)
         try:
             try:
                 return typing.cast("T", self._decode(body))
             except msgspec.ValidationError:
+                if self.schema is bytes:
+                    raise
                 data = _restore_none(msgspec.json.decode(body), self.schema)
-                return msgspec.convert(data, self.schema, str_keys=True, dec_hook=load_model)
+                kind: type[T] = self._with_constraints
+                return msgspec.convert(data, kind, str_keys=True, dec_hook=load_model)
         except Exception as error:  # a schema's __post_init__ can raise anything
             raise SchemaError(f"Cannot read the message as {self._name}: {error}") from error
 
@@ -116,7 +127,7 @@ class Encoded(Codec[Any]):
         return message
 
 
-def codec_for(schema: type[T] | Codec[T], **options: bool) -> Codec[T]:
+def codec_for[T](schema: type[T] | Codec[T], **options: bool) -> Codec[T]:
     """Return the codec of a schema. The TrustGraph adapter passes a codec of its own instead."""
     return schema if isinstance(schema, Codec) else Codec(schema, **options)
 
@@ -167,10 +178,10 @@ class _Field(NamedTuple):
 
 
 @functools.cache
-def _fields(schema: type) -> list[_Field]:
-    hints = typing.get_type_hints(schema)
+def _fields(schema: Any) -> list[_Field]:
+    hints = field_types(schema, keeps_metadata=False)
     fields = []
-    for field in dataclasses.fields(schema):
+    for field in dataclasses.fields(typing.get_origin(schema) or schema):
         hint = hints[field.name]
         required = field.default is field.default_factory is dataclasses.MISSING
         nullable = hint is Any or (_is_union(hint) and types.NoneType in typing.get_args(hint))
@@ -192,7 +203,7 @@ def _restore_none(data: Any, hint: Any) -> Any:
     arguments = typing.get_args(hint)
     if _is_union(hint):
         return functools.reduce(_restore_none, arguments, data)
-    if isinstance(data, dict) and isinstance(hint, type) and dataclasses.is_dataclass(hint):
+    if isinstance(data, dict) and dataclasses.is_dataclass(typing.get_origin(hint) or hint):
         return {
             name: _restore_none(data.get(name), field_hint)
             for name, field_hint, none_if_omitted, needs_null in _fields(hint)

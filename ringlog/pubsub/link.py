@@ -4,7 +4,6 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future, wait
-from typing import Generic, TypeVar
 
 from ringlog._logs import contain_errors
 from ringlog.client.runtime.signal_safe import RLock
@@ -13,13 +12,12 @@ from ringlog.pubsub.workers import Workers
 
 log = contain_errors(logging.getLogger(__name__))
 
-E = TypeVar("E")
 
 _FIRST_PAUSE_S = 0.05
 _MAX_PAUSE_S = 2.0
 
 
-class Link(Generic[E]):
+class Link[E]:
     """Holds the current endpoint (a sender or receiver) and the backoff between attempts."""
 
     def __init__(

@@ -10,7 +10,7 @@ import uuid
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Generic, Self, TypeVar, get_args
+from typing import Any, Self, get_args
 
 import msgspec
 
@@ -42,7 +42,6 @@ from ringlog.pubsub.names import Topic, parse_topic
 
 log = contain_errors(logging.getLogger(__name__))
 
-T = TypeVar("T")
 
 ID_PROPERTY = "ringlog.message.id"
 REASON_PROPERTY = "ringlog.dlq.reason"
@@ -67,7 +66,7 @@ class _Closing:
         self.close()
 
 
-class Message(Generic[T]):
+class Message[T]:
     """A received message. `attempt` counts its deliveries, starting at 1."""
 
     def __init__(self, value: T, delivery: Delivery) -> None:
@@ -85,7 +84,7 @@ class Message(Generic[T]):
         return self._properties
 
 
-class Producer(_Closing, Generic[T]):
+class Producer[T](_Closing):
     """Sends messages to one topic. Thread-safe."""
 
     def __init__(
@@ -275,7 +274,7 @@ class _Unacked:
         return len(self.delivery.body) + 1024
 
 
-class Consumer(_Closing, Generic[T]):
+class Consumer[T](_Closing):
     """Receives the messages of one subscription. Thread-safe, and iterable until closed."""
 
     def __init__(
@@ -597,8 +596,6 @@ _CONSUMER_OPTIONS = (
     *("prefetch", "retry_backoff_ms", "ack_timeout_ms"),
 )
 
-_Client = TypeVar("_Client", bound=Producer[Any] | Consumer[Any])
-
 
 class PubSub(_Closing):
     """A connection to a broker, from `get_pubsub`. Thread-safe."""
@@ -611,7 +608,7 @@ class PubSub(_Closing):
         self._clients: list[Producer[Any] | Consumer[Any]] = []
         self._closed = False
 
-    def create_producer(
+    def create_producer[T](
         self,
         topic: str | Topic,
         schema: type[T],
@@ -637,7 +634,7 @@ class PubSub(_Closing):
             producer = Producer(backend, parse_topic(topic), codec, send_timeout, options)
         return self._track(producer)
 
-    def create_consumer(
+    def create_consumer[T](
         self,
         topic: str | Topic,
         subscription: str,
@@ -681,7 +678,7 @@ class PubSub(_Closing):
             consumer = Consumer(backend, wanted, schema, self._acked)
         return self._track(consumer)
 
-    def subscribe(self, topic: str | Topic, schema: type[T], **options: Any) -> Consumer[T]:
+    def subscribe[T](self, topic: str | Topic, schema: type[T], **options: Any) -> Consumer[T]:
         """Return a consumer with a temporary subscription of its own. See `create_consumer`."""
         return self.create_consumer(topic, "subscriber", schema, temporary=True, **options)
 
@@ -741,7 +738,7 @@ class PubSub(_Closing):
                 f"{name}_* settings are right. The error was: {error}"
             ) from error
 
-    def _track(self, client: _Client) -> _Client:
+    def _track[Client: Producer[Any] | Consumer[Any]](self, client: Client) -> Client:
         with self._lock:
             if not self._closed:
                 self._clients = [*(other for other in self._clients if not other.closed), client]

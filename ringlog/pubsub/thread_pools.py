@@ -10,11 +10,9 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ringlog.pubsub.backend import Backend
-
-T = TypeVar("T")
 
 
 class Pools(NamedTuple):
@@ -53,7 +51,7 @@ class Serial(Executor):
         """Whether all calls have finished."""
         return not self._calls
 
-    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+    def submit[T](self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Run a call after all earlier ones. It cannot be cancelled."""
         future: Future[T] = Future()
         future.set_running_or_notify_cancel()

@@ -13,22 +13,21 @@ import json
 import types
 import typing
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
+from ringlog.client.values.annotations import field_types, resolve
 from ringlog.pubsub.codec import Codec
-
-T = TypeVar("T")
 
 _WITHOUT_BYTES = frozenset({str, int, float, bool, types.NoneType})
 
 
-class TrustGraphCodec(Codec[T]):
+class TrustGraphCodec[T](Codec[T]):
     """Keeps None, and checks no types. `serializer` is TrustGraph's module for the conversion."""
 
     checks_types = False
 
     def __init__(self, schema: type[T], serializer: types.ModuleType) -> None:
-        self.schema = schema
+        self.schema = resolve(schema, keeps_metadata=False)
         self._serializer = serializer
 
     @functools.cached_property
@@ -64,7 +63,7 @@ def _from_base64(text: str) -> str:
 @functools.cache
 def _hints(schema: type) -> dict[str, Any]:
     try:
-        return typing.get_type_hints(schema)
+        return field_types(schema, keeps_metadata=False)
     except NameError:
         return {field.name: field.type for field in dataclasses.fields(schema)}
 

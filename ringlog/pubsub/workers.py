@@ -6,7 +6,6 @@ import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
 
 from ringlog._logs import contain_errors
 from ringlog.client.clock import monotonic
@@ -14,7 +13,6 @@ from ringlog.client.runtime.signal_safe import new_condition
 
 log = contain_errors(logging.getLogger(__name__))
 
-T = TypeVar("T")
 
 _MAX_THREADS = 4
 _IDLE_S = 1.0
@@ -36,7 +34,7 @@ class Workers:
             heapq.heappush(self._calls, (monotonic() + delay_s, next(self._order), call))
             self._wake()
 
-    def submit(self, call: Callable[[], T]) -> Future[T]:
+    def submit[T](self, call: Callable[[], T]) -> Future[T]:
         """Run a call soon, so that the caller can stop waiting for it."""
         future: Future[T] = Future()
 

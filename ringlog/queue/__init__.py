@@ -104,7 +104,7 @@ async def read(  # noqa: PLR0913 Pulsing's signature
         bucket_ids: Read only these buckets.
         rank: Read the buckets whose number modulo `world_size` equals this.
         world_size: The number of readers that share the buckets by `rank`.
-        name: Save the offsets in the broker under this name, and resume from them. A reader
+        name: Resume from the offsets that `commit` has saved under this name. A reader
             without a name starts at offset 0.
         num_buckets: As for `write`.
         storage_path: As for `write`.

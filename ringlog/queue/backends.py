@@ -78,7 +78,7 @@ def get_backend_class(backend: str | type) -> type:
     return MemoryBackend if backend == "memory" else LogStore
 
 
-def _import_lance() -> "type[LanceStore]":
+def _import_lance() -> type[LanceStore]:
     try:
         from ringlog.queue.lance_store import LanceStore
     except ModuleNotFoundError as error:

@@ -65,7 +65,7 @@ class CustomStore(Store):
             self.appended.set()
             self.appended = asyncio.Event()
 
-    def cursor(self) -> "CustomCursor":
+    def cursor(self) -> CustomCursor:
         """Return a cursor over the backend instances."""
         return CustomCursor(self)
 

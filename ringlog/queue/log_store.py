@@ -77,7 +77,7 @@ class LogStore(Store):
             values.append(value)
         return values
 
-    def cursor(self) -> "LogCursor":
+    def cursor(self) -> LogCursor:
         """Return a cursor with its own consumer."""
         return LogCursor(self)
 

@@ -21,7 +21,7 @@ from ringlog.queue.store import Row
 
 _MAX_WAIT_S = 60.0
 
-_connected: dict["PulsingBackend", asyncio.AbstractEventLoop] = {}
+_connected: dict[PulsingBackend, asyncio.AbstractEventLoop] = {}
 """Pulsing drops backends without closing them. Keep them until the loop has closed the clients."""
 
 

@@ -3,11 +3,9 @@
 import asyncio
 import concurrent.futures
 import inspect
-import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from ringlog.client.network.shutdown import caller_exception
 from ringlog.queue.store import Row
 
 
@@ -27,10 +25,7 @@ class _Blocking:
         return lambda *args, **kwargs: self._run(lambda: attribute(*args, **kwargs))
 
     def _run(self, call: Callable[[], object]) -> Any:  # noqa: ANN401 the result of any method
-        error = sys.exception()
-
         async def run() -> object:
-            caller_exception.set(error)
             result = call()
             return await result if inspect.isawaitable(result) else result
 

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import inspect
 
 from ringlog.client.values import value_types as vt
+from ringlog.client.values.annotations import resolve
 from ringlog.schemas.encoding import JSON_TYPE, branch_for, scalar
 from ringlog.schemas.graph import Node, branches, document
 
@@ -41,7 +42,7 @@ _OF_VALUE = {type(None): _NULL, bool: {"type": "boolean"}, int: {"type": "long"}
 
 def avro_schema(value_type: object) -> Any:
     """Return the Avro schema of a dataclass, a msgspec struct, a pydantic model or another type."""
-    return document(Derivation(value_type).node, set())
+    return document(Derivation(resolve(value_type)).node, set())
 
 
 class Derivation:

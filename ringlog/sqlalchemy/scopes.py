@@ -7,13 +7,13 @@ such a session.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, NoReturn
 from weakref import WeakSet
 
-from sqlalchemy import event
+from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
@@ -38,6 +38,8 @@ class _OtherTransaction:
         self.writes = writes_of(transaction)
         self.dropped: list[object] = []
         """The objects that were new or changed when they left the session."""
+        self.postgresql: Connection | None = None
+        """Its connection, if that is to PostgreSQL."""
         self._session = session
         # Closing a session replaces this and leaves it filled. No event tells of an object that is
         # deleted, and never flushed.
@@ -47,6 +49,14 @@ class _OtherTransaction:
         """Keep the writes as they are. A lasting connection goes on to serve other sessions."""
         self.is_open = False
         self.writes = replace(self.writes)
+
+    def find_hidden_write(self, connection: Connection | None) -> None:
+        """Ask PostgreSQL, because no event tells of a `COPY`, or of a `SELECT` that writes."""
+        if connection is not None and self.is_open and not self.writes.has_any:
+            # If the transaction has failed, the application knows of that.
+            with suppress(Exception), closing(connection.connection.cursor()) as cursor:
+                cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL")
+                self.writes.has_any = cursor.fetchone() is not None
 
     def has_writes(self, own: Session) -> bool:
         """Return True if there is a write that has not moved to the session `own`."""
@@ -106,9 +116,16 @@ class ScopeWatch:
         return {
             "pending_to_transient": self._on_drop,
             "persistent_to_detached": self._on_drop,
+            "after_begin": self._on_begin,
             "before_commit": self._on_commit,
             "after_transaction_end": self._on_end,
         }
+
+    def _on_begin(self, session: Session, begun: SessionTransaction, used: Connection) -> None:
+        if begun.parent is None and used.dialect.name == "postgresql":
+            other = self._latest[session]
+            other.postgresql = used
+            event.listen(used, "rollback", other.find_hidden_write, once=True)
 
     def _on_drop(self, session: Session, instance: object) -> None:
         if instance is None:  # it has been collected
@@ -119,7 +136,11 @@ class ScopeWatch:
             self._latest[session].dropped.append(instance)
 
     def _on_commit(self, session: Session) -> None:
-        if not session.in_nested_transaction() and self._latest[session].has_writes(self._own):
+        if session.in_nested_transaction():
+            return
+        other = self._latest[session]
+        other.find_hidden_write(other.postgresql)
+        if other.has_writes(self._own):
             _refuse()
 
     def _on_end(self, session: Session, transaction: SessionTransaction) -> None:

@@ -5,7 +5,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from sqlalchemy import Connection, MetaData, event
 from sqlalchemy.orm import Session, SessionTransaction
@@ -30,12 +30,9 @@ from ringlog.sqlalchemy.transactions import AUTOCOMMIT_HINT, has_autocommit, nam
 if TYPE_CHECKING:  # the import needs greenlet
     from sqlalchemy.ext.asyncio import AsyncSession  # noqa: F401 used in a quoted base class
 
-S = TypeVar("S")
-T = TypeVar("T")
-
 
 @dataclass
-class _Call(Generic[S]):
+class _Call[S]:
     """One running call of a handler."""
 
     session: S
@@ -65,7 +62,7 @@ class _Call(Generic[S]):
             )
 
 
-class _SessionStore(DatabaseStore, Generic[S]):
+class _SessionStore[S](DatabaseStore):
     def __init__(
         self,
         sessions: Callable[[], S],
@@ -247,7 +244,7 @@ class AsyncSQLAlchemyStore(_SessionStore["AsyncSession"]):
             with self._calling(session, session.sync_session):
                 yield
 
-    async def call(self, method: Callable[[], T]) -> T:
+    async def call[T](self, method: Callable[[], T]) -> T:
         """See `Store.call`."""
         return await self.session.run_sync(lambda _: method())
 

@@ -18,13 +18,13 @@ _HAS_MOVED_CLIENTS = pytest.StashKey[bool]()
 
 
 @pytest.fixture
-def ringlog_broker(request: pytest.FixtureRequest) -> "testing.LocalBroker":
+def ringlog_broker(request: pytest.FixtureRequest) -> testing.LocalBroker:
     """A new, empty ringlog broker. Clients without `bootstrap_servers` connect to it."""
     return cast("testing.LocalBroker", _activate(request, "ringlog_broker"))
 
 
 @pytest.fixture
-def ringlog_cluster(request: pytest.FixtureRequest) -> "testing.LocalCluster":
+def ringlog_cluster(request: pytest.FixtureRequest) -> testing.LocalCluster:
     """A new, empty cluster of three ringlog brokers. It needs Java and ZooKeeper installed."""
     return cast("testing.LocalCluster", _activate(request, "ringlog_cluster"))
 
@@ -100,7 +100,10 @@ def _redirect(request: pytest.FixtureRequest, address: str) -> None:
 
 
 def _set_environment(request: pytest.FixtureRequest, address: str) -> None:
+    from ringlog.testing.redirect import replace_fork_server
+
     # Another fixture may change the variables in between. One patcher undoes all of that in order.
     monkeypatch = request.getfixturevalue("monkeypatch")
     monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", address)
     monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
+    replace_fork_server()

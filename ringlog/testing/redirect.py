@@ -10,9 +10,10 @@ Other test runners have no such hook, so `LocalBroker` returns them at the end o
 
 import logging
 import os
+import sys
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 from ringlog.client.runtime import default_cluster
@@ -26,6 +27,8 @@ _running: list[set[str]] = []
 _Variables = dict[str, str | None]
 _named: dict[str, tuple[_Variables, _Variables]] = {}
 """For each open block's address, innermost last: the variables before it, and those that it set."""
+_old_fork_servers: list[int] = []
+"""The pids of the fork servers that were told to end, and have not been reaped."""
 _lock = threading.RLock()
 
 
@@ -89,6 +92,30 @@ def _set_variables(values: _Variables) -> None:
             os.environ.pop(name, None)
         else:
             os.environ[name] = value
+    replace_fork_server()
+
+
+def replace_fork_server() -> None:
+    """Have `multiprocessing` start a new fork server for its next process.
+
+    A fork server's children get the server's environment, and the clients of the modules that it
+    has preloaded. The standard library's own `_stop` would wait for the workers of every open pool.
+    """
+    if (module := sys.modules.get("multiprocessing.forkserver")) is None:
+        return
+    state = vars(module._forkserver)  # noqa: SLF001 there is no public way to end the server
+    with _lock, state["_lock"]:
+        if state["_forkserver_pid"] is not None:
+            os.close(state["_forkserver_alive_fd"])  # the server ends after its last child
+            _old_fork_servers.append(state["_forkserver_pid"])
+            state.update(_forkserver_pid=None, _forkserver_alive_fd=None)
+        _old_fork_servers[:] = filter(_is_running, _old_fork_servers)
+
+
+def _is_running(pid: int) -> bool:
+    with suppress(ChildProcessError):  # the application has reaped it, or has forked since
+        return os.waitpid(pid, os.WNOHANG)[0] == 0
+    return False
 
 
 def return_clients() -> None:
@@ -96,6 +123,7 @@ def return_clients() -> None:
     with _lock:
         if _named:  # the end of a fixture has undone a block that began during its test
             _set_variables(list(_named.values())[-1][1])
+        replace_fork_server()
         _move_all(_innermost())
 
 

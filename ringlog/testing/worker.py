@@ -99,13 +99,15 @@ def run_worker(
         "group": group,
         "lifespan": lifespan,
     }
+    inputs = [one if isinstance(one, Record) else Record(value=one) for one in values]
     worker = worker_without_delays(options, own)
     with _private_broker() as address, Admin(address, credentials="") as admin:
         worker.settings |= {"bootstrap_servers": address, "credentials": ""}
         admin.create_topic(topic, 1)
         if worker.output is not None and worker.output != topic:
-            admin.create_topic(worker.output, 1)
-        _produce(address, topic, values)
+            policy = "compact" if _is_table(inputs) else "delete"
+            admin.create_topic(worker.output, 1, config={"cleanup.policy": policy})
+        _produce(address, topic, inputs)
         with suppress(TooManyDeadLetters):  # the result has them
             if worker.function.is_async:
                 asyncio.run(_run_async(worker))
@@ -114,6 +116,7 @@ def run_worker(
         letters = sorted(admin.list_dead_letters(topic, group), key=lambda letter: letter.offset)
         written = set(admin.list_topics()) - {topic, *(one.record.topic for one in letters)}
         with Consumer(bootstrap_servers=address, credentials="") as consumer:
+            consumer._poller.deserializing.passes_chunked = True  # noqa: SLF001 it is what is stored
             records = [one for name in sorted(written) for one in consumer.replay(name)]
     return WorkerResult(letters, records, worker.output)
 
@@ -150,7 +153,13 @@ def _private_broker() -> Iterator[str]:
         yield address
 
 
-def _produce(address: str, topic: str, values: Iterable[object]) -> None:
+def _is_table(records: list[Record]) -> bool:
+    """Return True for the records of a compacted topic with a deletion."""
+    has_keys = all(one.key is not None for one in records)
+    return has_keys and any(one.value is None for one in records)
+
+
+def _produce(address: str, topic: str, records: list[Record]) -> None:
     # Each run has the same offsets, so only the timestamp gives its records new ids for
     # `idempotent`. The clock may be frozen.
     now_ms = time.time_ns() // 1_000_000
@@ -159,8 +168,7 @@ def _produce(address: str, topic: str, values: Iterable[object]) -> None:
     _used_timestamps.add(now_ms)
     with BatchProducer(address, credentials="") as producer:
         deliveries = []
-        for value in values:
-            record = value if isinstance(value, Record) else Record(value=value)
+        for record in records:
             message = message_of(record.value)
             message["headers"] = [*message.get("headers", ()), *record.headers]
             timestamp_ms = now_ms if record.timestamp < 0 else record.timestamp

@@ -8,7 +8,6 @@ route needs a session (see `logins`), and uses only the clients of that session.
 
 import logging
 import re
-import secrets
 import ssl
 import threading
 from collections.abc import Callable, Collection, Iterator
@@ -196,14 +195,12 @@ def _act(action: Action, view: View, visit: Visit, client: str) -> Response:
         log.info("%s: %s failed: %s", client, visible(visit.path), visible(error.cause))
         # The hint is written for programs and commands. A form has a box for this option.
         error.hint = re.sub(_FORCE_OPTION, "tick the box that forces it", error.hint)
+        error.hint = error.hint.replace("--all-groups (only_this_group=False)", "the box below")
         visit.error = error
         return _show(view, visit)
     log.info("%s: %s", client, visible(outcome.text))
     visit.session.monitor.refresh()
-    name = secrets.token_urlsafe(6)
-    visit.session.outcomes.append((name, outcome))
-    separator = "&" if "?" in outcome.location else "?"
-    return RedirectResponse(f"{outcome.location}{separator}outcome={name}", 303)
+    return RedirectResponse(visit.session.announce(outcome), 303)
 
 
 def _show(view: View, visit: Visit) -> Response:
@@ -212,6 +209,8 @@ def _show(view: View, visit: Visit) -> Response:
         response = view(visit)
     except RinglogError as error:
         status = _status_of(error)
+        if status == HTTPStatus.FORBIDDEN and visit.outcome:  # as for a user who may only write
+            return _error_page(visit, 200, "Done", "Your rights do not show you the result.", "")
         titles = {503: "The cluster is not responding", 404: "Not found", 403: "Not allowed"}
         title = titles.get(status, "This page cannot be shown")
         if error.code == "SchemaRegistryUnavailable":

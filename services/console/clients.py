@@ -42,7 +42,7 @@ class Clients:
         """The addresses at which the clients look for the cluster, if they were given."""
         return str(self._settings["bootstrap_servers"] or "")
 
-    def with_key(self, credentials: Credentials) -> "Clients":
+    def with_key(self, credentials: Credentials) -> Clients:
         """Return new clients of the same cluster that act as a user. The caller closes them."""
         servers = self._settings["bootstrap_servers"]
         return Clients(servers, self.timeout_ms, credentials, self.registry)
@@ -69,13 +69,15 @@ class Clients:
 
     def consumer(self, *, wait_ms: int, allow_gaps: bool = True) -> Consumer:
         """Create a consumer that has no group and prefetches little. The caller closes it."""
-        return Consumer(
+        consumer: Consumer = Consumer(
             on_lost=accept_gaps if allow_gaps else raise_lost,
             fetch_max_wait_ms=wait_ms,
             max_partition_fetch_bytes=_FETCH_BYTES,
             buffer_memory=16 * _FETCH_BYTES,
             **self._settings,
         )
+        consumer._poller.deserializing.passes_chunked = True  # noqa: SLF001 it shows what is stored
+        return consumer
 
     def producer(self) -> BatchProducer:
         """Create a producer that sends each record at once. The caller closes it."""

@@ -2,16 +2,17 @@
 
 import hashlib
 import re
-from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from msgspec import structs
 from starlette.responses import Response
 
 from ringlog.client import InvalidArgument, RejectRecord, UnknownGroup, UnknownTopic
 from ringlog.client.admin.redrive import size_of
-from ringlog.client.admin.redrive_readers import reader_warnings
+from ringlog.client.admin.redrive_readers import no_reader, reader_warnings
+from ringlog.client.admin.repeated_letters import record_identity
 from ringlog.client.group_info import DeadLetter
 from ringlog.services.console.browse import Preview, preview
 from ringlog.services.console.findings import plural
@@ -26,6 +27,14 @@ _EXCEPTION_TYPE = re.compile(r"(?:(?:[\w<>]+\.)+\w+|_?[A-Z]\w*)(?=: )")
 _REJECTION = f"\n{RejectRecord.__module__}.{RejectRecord.__name__}"
 """How a traceback names that exception, whose reason is only its message."""
 _VARIABLE = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|[\w.@-]*[\d@][\w.@-]*""")
+
+
+class _Receivers(NamedTuple):
+    """Who can get the copies of a group's dead letters."""
+
+    choices: list[tuple[str, str]]
+    refusal: str
+    """Why the group itself cannot, or empty."""
 
 
 def listing(visit: Visit) -> Response:
@@ -47,24 +56,35 @@ def detail(visit: Visit) -> Response:
     total = len(letters)
     if is_cut:
         total = visit.admin.count_dead_letters(topic, group_id, pending=pending)
-    reasons = Counter(map(_kind, letters))
+    # A redrive sends a record once, however many pending dead letters a rewind has left for it.
+    distinct = _one_for_each_record if pending else list
+    by_kind = defaultdict[str, list[DeadLetter]](list)
+    for letter in letters:
+        by_kind[_kind(letter)].append(letter)
+    reasons = Counter({kind: len(distinct(rows)) for kind, rows in by_kind.items()})
     return visit.render(
         "dead_letter_reasons",
         topic=topic,
         group_id=group_id,
         total=total,
         listed=len(letters),
+        records=len(_one_for_each_record(letters)),
         stored_in=stored_in,
         has_source=_exists(visit, letters[0].topic if letters else topic),
         is_editable=_is_editable,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
         waiting=Counter(_kind(letter) for letter in letters if not letter.redriven),
         examples={_kind(letter): letter.reason for letter in letters},
-        page=visit.page(list(filter(_selection(visit), letters)), size=_PAGE_LETTERS),
+        page=visit.page(distinct(filter(_selection(visit), letters)), size=_PAGE_LETTERS),
         reason_id=_reason_id,
         letter_id=_letter_id,
         original=lambda letter: _original(visit, letter),
     )
+
+
+def _one_for_each_record(letters: Iterable[DeadLetter]) -> list[DeadLetter]:
+    """Return the latest dead letter of each record."""
+    return list({(_stored_at(one), record_identity(one)): one for one in letters}.values())
 
 
 def _oldest(
@@ -133,6 +153,10 @@ def redrive(visit: Visit) -> Outcome:
     warnings = [f"The redrive stopped early: {result.stopped}"] if result.stopped else []
     if result.refused:
         warnings.append(f"{plural(result.refused, 'record')} cannot be redriven: {result.why}")
+    if not result.redriven:
+        return Outcome.unchanged(
+            "no record was sent", url("dead-letters", topic, group_id), warnings
+        )
     source = visit.text("source")
     text = f"Redrove {plural(result.redriven, 'record')} of group {group_id} to {source}."
     return Outcome(text, url("dead-letters", topic, group_id), warnings)
@@ -160,6 +184,8 @@ def purge(visit: Visit) -> Outcome:
     visit.require_confirmation(group_id)
     ends = _previewed_ends(visit) if "previewed" in visit.fields else None  # a script saw no page
     count = visit.admin.purge_dead_letters(topic, group_id, ends=ends)
+    if not count:
+        return Outcome.unchanged("there were no dead letters to purge", url("dead-letters"))
     text = f"Purged {plural(count, 'dead letter')} of group {group_id} in {topic}."
     return Outcome(text, url("dead-letters"))
 
@@ -199,6 +225,9 @@ def discard(visit: Visit) -> Outcome:
     count = visit.admin.discard_dead_letters(
         topic, group_id, match=_previewed_selection(visit, "discarded")
     )
+    if not count:
+        back = url("dead-letters", topic, group_id)
+        return Outcome.unchanged("none of these dead letters was pending", back)
     text = f"Discarded {plural(count, 'dead letter')} of group {group_id} in {topic}."
     return Outcome(text, url("dead-letters", topic, group_id))
 
@@ -280,16 +309,20 @@ def _exists(visit: Visit, topic: str) -> bool:
     return True
 
 
-def _receivers(visit: Visit, source: str) -> list[tuple[str, str]]:
+def _receivers(visit: Visit, source: str) -> _Receivers:
     """Return the choices of who gets the copies, without those that would be refused."""
-    group_id, choices = visit.text("group"), []
-    with suppress(UnknownGroup):
-        if any(row.topic == source for row in visit.admin.describe_group(group_id).partitions):
-            choices.append(("group", f"Only group {group_id}"))
+    group_id = visit.text("group")
+    try:
+        rows = visit.admin.describe_group(group_id).partitions
+        has_left = all(row.topic != source for row in rows)
+        refusal = no_reader(group_id, source, has_left=True) if has_left else ""
+    except UnknownGroup:
+        refusal = no_reader(group_id, source, has_left=False)
+    choices = [] if refusal else [("group", f"Only group {group_id}")]
     # A copy for every group needs the same rights as a corrected record.
     if not visit.refusal(url("dead-letters", visit.text("topic"), group_id, "resend")):
         choices.append(("all", f"Every group that reads {source}"))
-    return choices
+    return _Receivers(choices, refusal)
 
 
 def _kafka_readers(visit: Visit, source: str) -> list[str]:

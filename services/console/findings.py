@@ -5,8 +5,8 @@ from typing import Literal, NamedTuple
 
 from ringlog.client.errors import some_of
 from ringlog.client.group.acks.pending_outputs import UNSTORED_HINT
-from ringlog.client.group.failures.pause import FAILING_HINT
-from ringlog.client.group_info import GroupInfo, GroupProgress
+from ringlog.client.group.failures.hints import FAILING_HINT
+from ringlog.client.group_info import GroupInfo, GroupProgress, for_group
 
 Level = Literal["bad", "warn", "ok"]
 
@@ -37,7 +37,7 @@ class Finding(NamedTuple):
         """Whether the verdict leaves it out."""
         return self.label == "note" and self.level != "bad"
 
-    def above(self, others: Sequence["Finding"]) -> "Finding":
+    def above(self, others: Sequence[Finding]) -> Finding:
         """Return this finding with `others` as its effects."""
         texts = [one.text for one in others]
         if len(texts) > MAX_EFFECTS:
@@ -66,12 +66,19 @@ def plural(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
+def has_failing_calls(group: GroupInfo) -> bool:
+    """Return True if all or some of a member's calls fail, so that a resume can end their wait."""
+    is_any_paused = any(member.is_paused for member in group.members)
+    return is_any_paused or group.hint == for_group(FAILING_HINT, group.group_id)
+
+
 def waiting_partitions(group: GroupInfo) -> list[GroupProgress]:
     """Return the partitions with records that the group's members could process now.
 
     A member that has paused says why, so its partitions are not among them.
     """
-    active = [member for member in group.members if not (member.is_paused or group.pause)]
+    is_quiet = group.pause is not None and not group.busy
+    active = [member for member in group.members if not (member.is_paused or is_quiet)]
     paused = {member.member_id for member in group.members if member.is_paused}
     read = {topic for member in active for topic in member.topics}
     return [
@@ -106,14 +113,12 @@ def diagnose(
             else:
                 stalls.append(stall)
     if group.pause is not None and group.health != "stuck":
-        text = f"Group {name} is {group.pause}"
-        return "paused", [Finding("warn", text, group.hint, group_id=name)]
+        return "pausing" if group.busy else "paused", [_pause(group, is_stalled=bool(stalls))]
     if group.health != "ok":
         text = f"Group {name} is {group.health}: {group.why}"
         if group.health == "stuck":
             return "stuck", [Finding("bad", text, group.hint, group_id=name, label="stuck")]
-        is_failing = group.hint in {FAILING_HINT, UNSTORED_HINT}
-        if is_failing or any(member.is_paused for member in group.members):
+        if has_failing_calls(group) or group.hint == UNSTORED_HINT:
             state, text = "failing", f"Group {name} is failing: {group.why}"
         elif stalls:
             state = "stalled"
@@ -128,6 +133,19 @@ def diagnose(
         return "no consumers", [Finding("warn", text, hint, group_id=name)] if group.lag else []
     notes = [_waiting_for_turn(name, queued)] if queued else []
     return ("stalled", [stalls[0].above(stalls[1:]), *notes]) if stalls else ("consuming", notes)
+
+
+def _pause(group: GroupInfo, *, is_stalled: bool) -> Finding:
+    """Describe an operator's pause, which hides no call that hangs."""
+    name = group.group_id
+    text = f"Group {name} is {group.pause}"
+    if not group.busy:
+        return Finding("warn", text, group.hint, group_id=name)
+    text = f"Pausing: {group.busy}. {text}"
+    if is_stalled or str(group.pause) not in group.why:  # a member has reported a hung call
+        hint = "A handler may hang. Check that consumer, and restart what hangs."
+        return Finding("bad", text, hint, group_id=name, label="stalled")
+    return Finding("warn", text, "Wait for that before you change any data.", group_id=name)
 
 
 def _waiting_for_turn(group_id: str, rows: list[GroupProgress]) -> Finding:

@@ -4,9 +4,9 @@ from starlette.responses import Response
 
 from ringlog.client import InvalidArgument, OffsetOutOfRange, RinglogError
 from ringlog.client.admin.groups import ResetTarget
-from ringlog.client.errors import GroupNotEmpty
+from ringlog.client.errors import GroupNotEmpty, RepeatedOutputs
 from ringlog.client.group_info import ResetPreview
-from ringlog.services.console.findings import diagnose, plural
+from ringlog.services.console.findings import diagnose, has_failing_calls, plural
 from ringlog.services.console.overview import GroupRow
 from ringlog.services.console.visit import Outcome, Visit, offsets_text, parse_offsets, url
 
@@ -33,6 +33,7 @@ def detail(visit: Visit) -> Response:
         group=group,
         page=visit.page(rows),
         members=members,
+        has_failing_calls=has_failing_calls(group.info),
     )
 
 
@@ -40,18 +41,32 @@ def reset_form(visit: Visit) -> Response:
     """Show the form for a reset, and its preview once a target is chosen."""
     group, preview = visit.admin.describe_group(visit.fields["group"]), None
     is_incomplete = bool(visit.text("incomplete"))
+    has_repeats = bool(visit.text("repeats"))
     try:
-        preview = _preview(visit) if visit.text("to") else None
+        preview = _preview(visit, _target(visit)) if visit.text("to") else None
+    except RepeatedOutputs as error:
+        has_repeats = True
+        hint = (
+            "if that rewind repeated every record that you need, leave out all that was sent "
+            f"before it with the offsets {offsets_text(error.offsets)}; otherwise rewind that "
+            "stage further, or tick the box if the handler replaces its results"
+        )
+        visit.error = InvalidArgument(error.cause, hint=hint)
     except RinglogError as error:
         if isinstance(error, OffsetOutOfRange) and visit.text("to") == "time":
             is_incomplete = True
             error = OffsetOutOfRange(error.cause, hint="start later, or take what is left")
         visit.error = visit.error or error
+    busy = preview.busy if preview else group.busy
+    if busy:  # the running calls would change the counts
+        preview = None
     return visit.render(
         "group_reset",
         group=group,
         topics=sorted({(row.topic, row.topic) for row in group.partitions}),
         is_incomplete=is_incomplete,
+        has_repeats=has_repeats,
+        busy=busy,
         preview=preview,
         page=visit.page(preview.partitions if preview else ()),
         previewed=preview and offsets_text(preview.offsets),
@@ -59,15 +74,21 @@ def reset_form(visit: Visit) -> Response:
     )
 
 
-def _preview(visit: Visit) -> ResetPreview:
-    target: ResetTarget = visit.text("to")
-    if target == "time":
-        target = visit.time_ms("time")
-    elif target == "offsets":
-        target = _offsets(visit, "offsets")
-    name, topic = visit.fields["group"], visit.text("topic")
-    is_whole = not visit.text("incomplete")
-    return visit.admin.preview_reset(name, topic, target, require_complete=is_whole)
+def _target(visit: Visit) -> ResetTarget:
+    if visit.text("to") == "time":
+        return visit.time_ms("time")
+    return _offsets(visit, "offsets") if visit.text("to") == "offsets" else visit.text("to")
+
+
+def _preview(visit: Visit, target: ResetTarget) -> ResetPreview:
+    return visit.admin.preview_reset(
+        visit.fields["group"],
+        visit.text("topic"),
+        target,
+        require_complete=not visit.text("incomplete"),
+        allow_repeats=bool(visit.text("repeats")),
+        wait=False,
+    )
 
 
 def _counts(preview: ResetPreview) -> str:
@@ -84,12 +105,15 @@ def reset(visit: Visit) -> Outcome:
     """Apply exactly the offsets that the preview showed."""
     name, topic, offsets = visit.fields["group"], visit.text("topic"), _offsets(visit, "previewed")
     force = bool(visit.text("force"))  # running consumers change the counts, as the form says
-    shown = "" if force else visit.text("counts")
-    if shown and shown != _counts(visit.admin.preview_reset(name, topic, offsets)):
+    now = _preview(visit, offsets)
+    if now.busy and not force:
+        raise InvalidArgument(f"nothing was reset, because {now.busy}", hint="wait for the preview")
+    if visit.text("counts") not in {"", _counts(now)} and not force:
         cause = "nothing was reset, because the counts have changed since the preview"
         raise InvalidArgument(cause, hint="check the new preview")
     try:
-        visit.admin.reset_group(name, topic, offsets, force=force)
+        allow_repeats = bool(visit.text("repeats"))
+        visit.admin.reset_group(name, topic, offsets, force=force, allow_repeats=allow_repeats)
     except GroupNotEmpty as error:
         cause = error.cause.replace(" (--force)", "")
         raise GroupNotEmpty(cause, hint="stop its consumers, or let a pause take effect") from None
@@ -106,15 +130,26 @@ def pause_form(visit: Visit) -> Response:
 def pause(visit: Visit) -> Outcome:
     """Pause a group. A call may take minutes, so this does not wait for the running ones."""
     name = visit.fields["group"]
+    following = url("groups", name)
+    if visit.text("to"):  # a reset's form has offered the pause
+        following = url("groups", name, "reset", **visit.query)
+    if (earlier := visit.admin.describe_group(name).pause) is not None:
+        return Outcome.unchanged(f"group {name} has been {earlier}", following)
     visit.admin.pause_group(name, reason=visit.text("reason"), wait=False)
-    return Outcome(f"Paused group {name}. Calls that are running finish.", url("groups", name))
+    return Outcome(f"Group {name} gets no more records.", following)
 
 
 def resume(visit: Visit) -> Outcome:
     """End a group's pause."""
     name = visit.fields["group"]
+    before = visit.admin.describe_group(name)
     visit.admin.resume_group(name)
-    return Outcome(f"Resumed group {name}.", url("groups", name))
+    text = f"Resumed group {name}."
+    if has_failing_calls(before):
+        text += " Records that wait after failures may now use their attempts."
+    elif not before.pause:
+        return Outcome.unchanged(f"group {name} was not paused", url("groups", name))
+    return Outcome(text, url("groups", name))
 
 
 def delete_form(visit: Visit) -> Response:

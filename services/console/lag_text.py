@@ -13,7 +13,7 @@ def records_text(rows: Iterable[GroupProgress], spec: str = ",") -> str:
     known = [row for row in rows if row.lag >= 0]
     lag = sum(row.lag for row in known)
     is_exact = all(row.is_lag_exact or not row.lag for row in known)
-    if len(known) < len(rows):
+    if len(known) < len(rows) or not rows:
         return f"{lag:{spec}} or more" if lag and is_exact else UNKNOWN
     return f"{lag:{spec}}" if is_exact else f"at most {lag:{spec}}"
 

@@ -3,6 +3,7 @@
 import logging
 import re
 import secrets
+from urllib.parse import parse_qsl, urlencode
 
 from starlette.concurrency import run_in_threadpool
 from starlette.requests import Request
@@ -11,7 +12,7 @@ from starlette.responses import HTMLResponse, RedirectResponse, Response
 from ringlog.client import AuthenticationFailed, RinglogError
 from ringlog.services.console.forms import checked_form, checked_upload
 from ringlog.services.console.logins import Logins
-from ringlog.services.console.visit import TEMPLATES, Session, url
+from ringlog.services.console.visit import TEMPLATES, Outcome, Session, url
 
 log = logging.getLogger("ringlog.console")
 
@@ -69,6 +70,10 @@ class LoginPages:
             return self.form(request, 503 if error.retriable else 400, error.cause, error.hint)
         await run_in_threadpool(self._logins.log_out, self._token_of(request))
         log.info("%s@%s: Logged in.", session.user, address)
+        if page := _page_of_download(onward.headers["location"]):
+            # A browser stays on its page when it gets a file, so it would still show this form.
+            text = "You are logged in. Nothing has been downloaded yet: start that again here."
+            onward = RedirectResponse(session.announce(Outcome(text, page)), 303)
         return _with_cookie(request, onward, self._session_cookie, token)
 
     async def log_out(self, request: Request) -> Response:
@@ -82,6 +87,16 @@ class LoginPages:
 
     def _token_of(self, request: Request) -> str:
         return request.cookies.get(self._session_cookie, "")
+
+
+def _page_of_download(address: str) -> str:
+    """Return the page that offers the download at an address, or "" if it is no download."""
+    path, _, query = address.partition("?")
+    fields = dict(parse_qsl(query))
+    if found := re.fullmatch("(/topics/[^/]+)/download", path):
+        page = f"{found[1]}/search" if "text" in fields else found[1]
+        return f"{page}?{urlencode(fields)}"
+    return path if "download" in fields else ""
 
 
 def address_of(request: Request) -> str:

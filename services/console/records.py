@@ -7,9 +7,10 @@ from starlette.concurrency import run_in_threadpool
 from starlette.responses import RedirectResponse, Response, StreamingResponse
 
 from ringlog.client import Consumer, InvalidArgument, RinglogError, TopicPartition
-from ringlog.client.errors import OffsetOutOfRange, UnknownPartition
-from ringlog.client.fetch.deleted_times import check_complete
+from ringlog.client.consumer.replays.complete_ranges import RangeCheck
+from ringlog.client.errors import OffsetOutOfRange, UnknownPartition, some_of
 from ringlog.client.group_info import DeadLetter
+from ringlog.client.protocol.offset_gaps import count_records
 from ringlog.client.runtime.units import unambiguous_time
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.services.console import browse
@@ -27,7 +28,7 @@ from ringlog.services.console.visit import (
 )
 
 MAX_PARTITIONS = 64
-"""The number of partitions that are browsed together. Lookups and searches cover all."""
+"""The number of partitions that are browsed together. A key, a time or a search covers all."""
 _READ_WAIT_MS = 10
 _TAIL_WAIT_S = 0.5
 
@@ -39,7 +40,7 @@ def listing(visit: Visit) -> Response:
     try:
         wanted = filter_of(visit)
         chosen = chosen_partitions(visit.text("partitions"), topic.info)
-        if not wanted.key:
+        if wanted == browse.Filter():
             chosen = chosen[:MAX_PARTITIONS]
         readable = [row for row in chosen if row.high_watermark >= 0]
         with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
@@ -100,7 +101,9 @@ def first_offsets(
         case "oldest":
             return dict.fromkeys(ends, 0)
         case "offset":
-            return dict.fromkeys(ends, visit.required_number("offset"))
+            offset = visit.required_number("offset")
+            _note_deleted_offsets(visit, rows, offset)
+            return dict.fromkeys(ends, offset)
         case "time":
             partitions = [TopicPartition(visit.text("topic"), number) for number in ends]
             since = unambiguous_time(visit.time_ms("time"))
@@ -111,14 +114,26 @@ def first_offsets(
             raise InvalidArgument(f"cannot start at {other!r}", hint="choose a start in the form")
 
 
+def _note_deleted_offsets(visit: Visit, rows: Sequence[PartitionInfo], offset: int) -> None:
+    """Show an error above the records if some from the chosen offset on have been deleted."""
+    starts = [
+        f"{visit.text('topic')}-{row.partition} before offset {row.log_start}"
+        for row in rows
+        if count_records(row.gaps, offset, row.log_start)
+    ]
+    if starts:
+        visit.error = visit.error or OffsetOutOfRange(
+            "the range is incomplete: retention or delete_records has deleted the records of "
+            + some_of(starts),
+            hint="start later, or take what is left: start at the oldest record",
+        )
+
+
 def _note_deleted(visit: Visit, consumer: Consumer, partitions: list[TopicPartition]) -> None:
-    """Show an error above the records if some from the chosen time on have been deleted."""
-    find_each = consumer._lookups.find_each  # noqa: SLF001 as in `replay`
-    check = check_complete(
-        find_each, partitions, visit.time_ms("time"), option="start at the oldest record"
-    )
+    """Show an error above the records if some from the chosen time on are missing."""
+    check = RangeCheck(consumer, visit.time_ms("time"), None)
     try:
-        consumer._run(check)  # noqa: SLF001 as above
+        consumer._run(check.run(partitions, "start at the oldest record"))  # noqa: SLF001 as in `replay`
     except OffsetOutOfRange as error:
         visit.error = visit.error or error
 

@@ -36,7 +36,7 @@ class Rights(NamedTuple):
     overview: Overview
 
     @classmethod
-    def of(cls, acls: Sequence[Acl], overview: Overview) -> "Rights":
+    def of(cls, acls: Sequence[Acl], overview: Overview) -> Rights:
         """Convert the rules that a broker has listed."""
         rules = [msgspec.convert(msgspec.structs.astuple(one), Rule) for one in acls]
         return cls(RuleSet(rules), overview)

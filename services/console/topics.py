@@ -1,8 +1,9 @@
 """The pages that list, create, change and delete topics."""
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
+from typing import NamedTuple
 
 from starlette.responses import Response
 
@@ -10,19 +11,23 @@ from ringlog.broker.config.topic import (
     FIXED_AT_CREATION,
     IMPLEMENTED,
     SETTINGS,
-    check_explicit_retention,
-    normalize,
 )
 from ringlog.client import InvalidArgument, RinglogError, UnknownTopic
-from ringlog.client.errors import NotAuthorized
+from ringlog.client.errors import InvalidConfig, NotAuthorized, some_of
 from ringlog.client.protocol.scheduled import SUFFIX as SCHEDULED_SUFFIX
 from ringlog.client.topic_info import TopicInfo
 from ringlog.services.console.findings import plural
-from ringlog.services.console.lag_text import seconds_text
-from ringlog.services.console.overview import TopicRow, in_parallel, size_text, topic_row
+from ringlog.services.console.overview import TopicRow, in_parallel, topic_row
 from ringlog.services.console.visit import Outcome, Visit, url
 
 SCHEDULED_SHOWN = 200
+
+
+class _Loss(NamedTuple):
+    """What new settings delete. The user accepts `text`, which has no count that could change."""
+
+    text: str
+    counts: list[str]
 
 
 def described(visit: Visit) -> TopicRow:
@@ -111,9 +116,9 @@ def add_partitions(visit: Visit) -> Outcome:
 def settings(visit: Visit) -> Response:
     """Show a topic's settings."""
     topic = described(visit)
-    loss = ""
+    loss = _Loss("", [])
     with suppress(RinglogError):  # the page already shows why the changes are invalid
-        loss = _loss_text(topic.info, _changes(visit)) if visit.form else ""
+        loss = _loss(visit, _changes(visit)) if visit.form else loss
     return visit.render(
         "topic_settings", topic=topic, settings=SETTINGS, fixed=FIXED_AT_CREATION, loss=loss
     )
@@ -127,41 +132,40 @@ def _changes(visit: Visit) -> dict[str, str | None]:
     }
 
 
-def _loss_text(topic: TopicInfo, changes: Mapping[str, str | None]) -> str:
-    """Say which records the changes let the brokers delete, or return "" if there are none."""
-    own = {name: topic.config[name] for name in topic.overrides if name in topic.config}
-    merged = {name: text for name, text in normalize(changes).items() if text is not None}
-    check_explicit_retention(own, {k: v for k, v in own.items() if k not in changes} | merged)
-    defaults = {name: SETTINGS[name].default for name in changes}
-    losses = " and ".join(_losses(topic.config, {**topic.config, **defaults, **merged}))
-    return losses and f"this change deletes {losses}"
+def _loss(visit: Visit, changes: Mapping[str, str | None]) -> _Loss:
+    """Say what the changes would delete. Raises the error with which they would be refused."""
+    try:
+        preview = visit.admin.preview_alter(visit.text("topic"), changes)
+    except InvalidConfig, NotAuthorized, UnknownTopic:
+        raise
+    except RinglogError as error:
+        return _Loss("this change may delete records that cannot be counted", [error.cause])
+    rules = list(preview.rules)
+    if losers := [name for name, count in preview.losses.items() if count]:
+        rules.append(f"{some_of(losers)} would lose unprocessed records")
+    counts = [f"Up to {plural(preview.records, 'record')} would be deleted now."]
+    return _Loss(", and ".join(rules), [*counts, *_loss_lines(preview.losses)])
 
 
-def _losses(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
-    def limit(config: Mapping[str, str], name: str) -> float:
-        applies = "delete" in config["cleanup.policy"] and int(config[name]) >= 0
-        return int(config[name]) if applies else float("inf")
-
-    was_compacted = "compact" in before["cleanup.policy"]
-    if "compact" in after["cleanup.policy"] and not was_compacted:
-        yield "every record that has a later one with the same key"
-    also = ", even the latest of a key" if was_compacted else ""
-    if (age_ms := limit(after, "retention.ms")) < limit(before, "retention.ms"):
-        yield f"the records older than {seconds_text(age_ms / 1000)}{also}"
-    if (size_bytes := limit(after, "retention.bytes")) < limit(before, "retention.bytes"):
-        yield f"the oldest records beyond {size_text(size_bytes)} in each partition{also}"
+def _loss_lines(losses: Mapping[str, int]) -> list[str]:
+    return [
+        f"Group {name} would lose an unknown number of unprocessed records."
+        if count < 0
+        else f"Group {name} would lose {plural(count, 'unprocessed record')}."
+        for name, count in losses.items()
+    ]
 
 
 def alter(visit: Visit) -> Outcome:
     """Apply only the settings that the user edited, so that concurrent changes are kept."""
     topic = visit.text("topic")
     if not (changes := _changes(visit)):
-        return Outcome("No setting was changed.", url("topics", topic, "settings"))
+        return Outcome.unchanged("no setting was edited", url("topics", topic, "settings"))
     confirmed_uuid(visit)
-    loss = _loss_text(visit.admin.describe_topic(topic), changes)
+    loss = _loss(visit, changes).text
     if loss and visit.text("accepted") != loss:
         raise InvalidArgument(f"nothing was saved yet: {loss}", hint="confirm that, and save again")
-    visit.admin.alter_topic(topic, changes)
+    visit.admin.alter_topic(topic, changes, accept_loss=bool(loss))
     listed = ", ".join(f"{name} to {value or 'its default'}" for name, value in changes.items())
     return Outcome(f"Set {listed} for topic {topic}.", url("topics", topic, "settings"))
 
@@ -176,8 +180,14 @@ def delete_form(visit: Visit) -> Response:
     if topic.unavailable:
         down = plural(topic.unavailable, "unavailable partition")
         amount = f"an unknown number of records in {down}, and {amount} elsewhere"
+    cuts = {row.partition: row.high_watermark + row.held_back for row in topic.info.partitions}
+    try:
+        losses = _loss_lines(visit.admin.count_losses(topic.info, cuts))
+    except RinglogError as error:  # a broken cluster must not prevent a deletion
+        losses = [f"Its groups are unknown: {error.cause}"]
     return visit.render(
         "confirm",
+        consequences=losses,
         title=f"Delete topic {name}",
         effect=f"This deletes the topic, which has {amount}{_scheduled_text(visit, name)}.",
         previewed=ends,

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import cached_property
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple, Self
 from urllib.parse import quote, unquote, urlencode
 
 import jinja2
@@ -23,8 +23,6 @@ from ringlog.services.console.clients import Clients
 from ringlog.services.console.rights import Rights
 from ringlog.storage.shell import shell_command
 from ringlog.storage.suggestions import for_named_cluster
-
-T = TypeVar("T")
 
 PAGE_ROWS = 50
 
@@ -40,8 +38,15 @@ class Session:
     """The name that the brokers know the user by, or empty without a login."""
     csrf_token: str = field(default_factory=secrets.token_urlsafe)
     closed: threading.Event = field(default_factory=threading.Event)
-    outcomes: deque[tuple[str, "Outcome"]] = field(default_factory=lambda: deque(maxlen=50))
+    outcomes: deque[tuple[str, Outcome]] = field(default_factory=lambda: deque(maxlen=50))
     """Recent outcomes by id. The page after a change names one, so a link cannot forge its text."""
+
+    def announce(self, outcome: Outcome) -> str:
+        """Keep an outcome, and return the address of the page that shows it."""
+        name = secrets.token_urlsafe(6)
+        self.outcomes.append((name, outcome))
+        separator = "&" if "?" in outcome.location else "?"
+        return f"{outcome.location}{separator}outcome={name}"
 
 
 class Outcome(NamedTuple):
@@ -50,10 +55,16 @@ class Outcome(NamedTuple):
     text: str
     location: str
     warnings: Sequence[str] = ()
+    level: findings.Level = "ok"
+
+    @classmethod
+    def unchanged(cls, why: str, location: str, warnings: Sequence[str] = ()) -> Self:
+        """Return the result of a request that had nothing to do."""
+        return cls(f"Nothing changed: {why}.", location, warnings, "warn")
 
 
 @dataclass(frozen=True)
-class Page(Generic[T]):
+class Page[T]:
     """One page of a long list. `field` is the query parameter that holds its number."""
 
     rows: Sequence[T]
@@ -86,6 +97,11 @@ class Visit:
         """Why a record could not be decoded during this request, or an empty string."""
         return self.clients.schema_problem(self._began_s)
 
+    @property
+    def outcome(self) -> Outcome | None:
+        """The result of the change that has led to this page."""
+        return dict(self.session.outcomes.copy()).get(self.text("outcome"))
+
     def text(self, name: str) -> str:
         """Return a field without surrounding spaces, or an empty string."""
         return self.fields.get(name, "").strip()
@@ -113,7 +129,7 @@ class Visit:
         if self.text("confirm") != name:
             raise InvalidArgument("nothing was deleted", hint=f"type {name} to confirm")
 
-    def page(self, rows: Sequence[T], name: str = "page", size: int = PAGE_ROWS) -> Page[T]:
+    def page[T](self, rows: Sequence[T], name: str = "page", size: int = PAGE_ROWS) -> Page[T]:
         """Return the page of `rows` that the field `name` asks for, or the nearest one."""
         pages = max(1, -(-len(rows) // size))
         number = min(max(1, self.number(name) or 1), pages)
@@ -144,9 +160,8 @@ class Visit:
             summary = self.session.monitor.latest()
         except RinglogError:
             summary = None
-        outcome = dict(self.session.outcomes.copy()).get(self.text("outcome"))
         html = TEMPLATES.get_template(f"{template}.html").render(
-            values, visit=self, overview=summary, outcome=outcome
+            values, visit=self, overview=summary, outcome=self.outcome
         )
         return HTMLResponse(html)
 

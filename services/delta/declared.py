@@ -70,7 +70,7 @@ def avro_types(url: str, topic: str, selected: Sequence[str]) -> Declared:
     return {path: one for path, one in found.items() if one is not None}
 
 
-def _avro_type(node: Any, records: tuple[str, ...]) -> "pa.DataType | None":  # noqa: ANN401 a graph
+def _avro_type(node: Any, records: tuple[str, ...]) -> pa.DataType | None:  # noqa: ANN401 a graph
     """Return None where the values must decide, as for a union or a recursive record."""
     if isinstance(node, list):
         branches = [one for one in node if one["type"] != "null"]
@@ -88,7 +88,7 @@ def _avro_type(node: Any, records: tuple[str, ...]) -> "pa.DataType | None":  # 
             return _AVRO.get(name)
 
 
-def _record_type(node: dict[str, Any], records: tuple[str, ...]) -> "pa.DataType | None":
+def _record_type(node: dict[str, Any], records: tuple[str, ...]) -> pa.DataType | None:
     if node["name"] in records or len(records) + 1 >= MAX_DEPTH:
         return None
     fields: dict[str, pa.Field] = {}
@@ -98,11 +98,11 @@ def _record_type(node: dict[str, Any], records: tuple[str, ...]) -> "pa.DataType
     return pa.struct(fields.values()) if fields else None
 
 
-def _decimal(precision: int, scale: int) -> "pa.DataType | None":
+def _decimal(precision: int, scale: int) -> pa.DataType | None:
     return pa.decimal128(precision, scale) if max(1, scale) <= precision <= _MAX_PRECISION else None
 
 
-def type_at(kind: pa.DataType, path: Path) -> "pa.DataType | None":
+def type_at(kind: pa.DataType, path: Path) -> pa.DataType | None:
     """Return the type of a nested field, or None if there is no such field."""
     for name in path:
         if not types.is_struct(kind) or kind.get_field_index(name) < 0:

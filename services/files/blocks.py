@@ -28,7 +28,7 @@ class Block(NamedTuple):
     details: Sequence[Any] = ()
     """What else the format knows of each row, such as its cells."""
 
-    def cut(self, start: int, end: int | None = None) -> "Block":
+    def cut(self, start: int, end: int | None = None) -> Block:
         """Return some of the rows."""
         return Block(self.numbers[start:end], self.rows[start:end], self.details[start:end])
 

@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from ringlog.client.errors import InvalidArgument, RinglogError
 
@@ -22,7 +22,6 @@ with warnings.catch_warnings():
     from kafka.net.manager import KafkaConnectionManager
     from kafka.net.selector import NetworkSelector
 
-T = TypeVar("T")
 
 CONNECT_TIMEOUT_MS = 10_000
 RETRY_S = 60
@@ -168,7 +167,7 @@ class KafkaConnection:
 
         return list(self._manager.run(exchange))
 
-    def retried(self, action: Callable[[], T], warn: Callable[[str], None]) -> T:
+    def retried[T](self, action: Callable[[], T], warn: Callable[[str], None]) -> T:
         """Run `action`, and after a passing failure run it again on new connections."""
         end_s, pause_s = time.monotonic() + self.patience_s, 0.1
         while not self._is_interrupted:

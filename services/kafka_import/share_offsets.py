@@ -19,7 +19,7 @@ class _ResponseReader:
     def __init__(self, correlation_id: int) -> None:
         self.correlation_id = correlation_id
 
-    def get_response_class(self) -> "_ResponseReader":
+    def get_response_class(self) -> _ResponseReader:
         return self
 
     def parse_header(self, data: BinaryIO) -> object:

@@ -6,6 +6,7 @@ A transaction ends with a gap, so a gap must match too, unless compaction or dam
 """
 
 from collections.abc import Iterable, Mapping
+from itertools import batched
 from typing import NamedTuple
 
 from msgspec import structs
@@ -163,8 +164,7 @@ def _read_headers(
         FetchPartition(t.name, t.topic_uuid, one.partition, one.end - 1, 1) for t, one in wanted
     ]
     headers: list[BatchHeader | ErrorInfo | None] = []
-    for first in range(0, len(rows), CONCURRENT_READS):
-        part = rows[first : first + CONCURRENT_READS]
+    for part in batched(rows, CONCURRENT_READS, strict=False):
         requests = [(AtLeader(row.topic, row.partition), batch_request(row)) for row in part]
         responses = site.client.call_all(requests, timeout_ms=CHANGE_TIMEOUT_MS)
         for index, row in enumerate(part):

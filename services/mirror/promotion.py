@@ -26,7 +26,7 @@ from ringlog.client.errors import (
     reworded,
     some_of,
 )
-from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.network.engine import monotonic_ms, wall_ms
 from ringlog.client.protocol.mirror import Promotion, Site, lineage_of
 from ringlog.registry.errors import RegistryError, RegistryRefused
 from ringlog.registry.zookeeper.arbiter import Arbiter, Primary
@@ -257,7 +257,7 @@ class Promoter:
                 latest = replace(last, epoch=epoch)
             elif needs_gaps and (gap := gap_for(topic, lineage, there)):
                 unknown = tuple(number for number, row in enumerate(rows) if row is None)
-                latest = replace(latest, gap=gap, without_gap=unknown)
+                latest = replace(latest, gap=gap, without_gap=unknown, time_ms=wall_ms())
             promotions[topic.name] = latest
         self._store(there, promotions)
         corrected: dict[str, Promotion] = {}

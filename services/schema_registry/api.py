@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -25,8 +25,6 @@ from ringlog.services.schema_registry.state import (
     Version,
 )
 from ringlog.services.schema_registry.store import Write
-
-T = TypeVar("T")
 
 MAX_SUBJECT_LENGTH = 500
 _CHECKS = ("BACKWARD", "FORWARD", "FULL")
@@ -62,7 +60,7 @@ class Call:
         """Return whether a query parameter is true."""
         return self.query.get(name, "").lower() == "true"
 
-    def page(self, rows: Iterable[T]) -> list[T]:
+    def page[T](self, rows: Iterable[T]) -> list[T]:
         """Return the rows that the parameters `offset` and `limit` select."""
         start, limit = (_number(self.query.get(name, "")) for name in ("offset", "limit"))
         return list(rows)[start:][: limit or None]

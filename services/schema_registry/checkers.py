@@ -126,7 +126,7 @@ class _Checkers:
                 self._cached_bytes -= len(self._cache.pop(next(iter(self._cache))))
         return msgspec.json.decode(line, type=Result)
 
-    def _take(self) -> "subprocess.Popen[bytes]":
+    def _take(self) -> subprocess.Popen[bytes]:
         with self._lock:
             while self._idle:
                 process = self._idle.pop()
@@ -152,7 +152,7 @@ def _key(job: Job) -> bytes:
     return hashlib.sha256(msgspec.json.encode(job)).digest()
 
 
-def _end(process: "subprocess.Popen[bytes]") -> int:
+def _end(process: subprocess.Popen[bytes]) -> int:
     process.communicate()
     return process.returncode
 

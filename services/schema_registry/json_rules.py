@@ -39,19 +39,19 @@ _OPEN_HINT = "; only an object with additionalProperties: false can safely gain 
 class _Part:
     """One kind of demand that a schema makes. `keywords` are those of the whole schema."""
 
-    def __init__(self, kind: str, keywords: dict[str, Any], scope: "_Scope") -> None:
+    def __init__(self, kind: str, keywords: dict[str, Any], scope: _Scope) -> None:
         self.is_integer = kind == "integer"
         self.kind = "number" if self.is_integer else kind
         self.keywords = keywords
         self.scope = scope
 
     @cached_property
-    def members(self) -> list["_Part"]:
+    def members(self) -> list[_Part]:
         """The distinct parts of a combination."""
         distinct = {_text(one): one for one in self.keywords[self.kind]}
         return [self.scope.part(one) for one in distinct.values()]
 
-    def child(self, *names: str) -> "_Part":
+    def child(self, *names: str) -> _Part:
         """Return the schema under the first of these keywords, or one that allows anything."""
         found = (self.keywords[name] for name in names if name in self.keywords)
         return self.scope.part(next(found, True))

@@ -111,7 +111,7 @@ class CompactionPass:
         self.is_done = False
 
     @classmethod
-    def plan(cls, log: PartitionLog, memory_bytes: int) -> "CompactionPass | None":
+    def plan(cls, log: PartitionLog, memory_bytes: int) -> CompactionPass | None:
         """Return a pass, or None until the segments below the target are closed and written.
 
         The log's last stable offset must have reached the target.

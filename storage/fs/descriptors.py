@@ -27,7 +27,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from typing import Final, TypeVar
+from typing import Final
 
 from ringlog.storage import portable
 from ringlog.storage.errors import AccessRefused, DiskFull, FileMissing, LogDirFailed, StorageError
@@ -36,7 +36,6 @@ from ringlog.storage.fs.interface import COPY_SUFFIX
 if sys.platform == "win32":
     raise ImportError("ringlog's broker and storage do not run on Windows; use WSL or Docker")
 
-T = TypeVar("T")
 
 _NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 _REFUSED: Final = frozenset(
@@ -308,7 +307,7 @@ class Descriptors:
         """Call `os.open`, retrying if no descriptor is available."""
         return self.retry_open(lambda: os.open(path, flags, 0o600))
 
-    def retry_open(self, opening: Callable[[], T], *, evict: bool = True) -> T:
+    def retry_open[T](self, opening: Callable[[], T], *, evict: bool = True) -> T:
         """Call `opening`. On EMFILE or ENFILE, evict a descriptor or sleep, then retry.
 
         Evicting once is not enough, because a listening socket may take the freed descriptor first.

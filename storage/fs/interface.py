@@ -176,7 +176,7 @@ class Directory(Protocol):
     def open_synced(self, name: str) -> SyncedFile:
         """Create a file for durable writes. Its name is durable after `sync`. Raises as `open`."""
 
-    def subdirectory(self, name: str) -> "Directory":
+    def subdirectory(self, name: str) -> Directory:
         """Return the named subdirectory, without checking that it exists."""
 
     def make_directory(self, name: str) -> None:
@@ -215,7 +215,7 @@ class Directory(Protocol):
         That is impossible after a failed flush, whose data may be visible but never be written.
         """
 
-    def sync_after(self, change: Callable[[], None], below: Sequence["Directory"]) -> bool:
+    def sync_after(self, change: Callable[[], None], below: Sequence[Directory]) -> bool:
         """Call `change`, which writes in the directories `below`, and flush them all at once.
 
         Return False if that is impossible or has failed. `change` may or may not have been called,

@@ -48,7 +48,7 @@ class DirectoryNode:
         self.entries: dict[str, Node] = {}
         self.locked = False
 
-    def link(self, name: str, node: "Node") -> None:
+    def link(self, name: str, node: Node) -> None:
         """Add an entry."""
         self.entries[name] = node
 
@@ -255,7 +255,7 @@ class MemoryDirectory:
         """Create a file that is flushed after each write."""
         return FlushingFile(self.open(name, create=True))
 
-    def subdirectory(self, name: str) -> "MemoryDirectory":
+    def subdirectory(self, name: str) -> MemoryDirectory:
         """Return the named subdirectory, without checking that it exists."""
         return MemoryDirectory(self._tree, self._child_parts(name))
 
@@ -346,7 +346,7 @@ class MemoryDirectory:
         """Return None, since there is no inode limit."""
         return None
 
-    def lock(self) -> "MemoryLock":
+    def lock(self) -> MemoryLock:
         """Lock this directory. Raises DirectoryInUse if it is already locked."""
         node = self._node()
         if node.locked:

@@ -14,15 +14,13 @@ overwrites it.
 """
 
 from collections.abc import Sequence
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import crc32c
 import msgspec
 
 from ringlog.storage.errors import DamagedState, WrongDirectory
 from ringlog.storage.fs.interface import Directory
-
-T = TypeVar("T", bound=msgspec.Struct)
 
 TEMPORARY_SUFFIX: Final = ".tmp"
 
@@ -31,7 +29,7 @@ _CRC_END: Final = len(_HEAD) + 8
 _REST_START: Final = _CRC_END + len(b'",')
 
 
-class LoadedState(NamedTuple, Generic[T]):
+class LoadedState[T: msgspec.Struct](NamedTuple):
     """The result of `load_state`."""
 
     value: T
@@ -114,7 +112,7 @@ def _write_temporary(directory: Directory, name: str, data: bytes, *, sync: bool
         file.close()
 
 
-def read_state(
+def read_state[T: msgspec.Struct](
     directory: Directory,
     name: str,
     type: type[T],  # noqa: A002 - as in msgspec
@@ -133,7 +131,7 @@ def read_state(
     return loaded.value
 
 
-def load_state(
+def load_state[T: msgspec.Struct](
     directory: Directory,
     name: str,
     type: type[T],  # noqa: A002 - as in msgspec
@@ -183,7 +181,7 @@ def _is_valid(line: bytes, seed: int) -> bool:
     return line[len(_HEAD) : _REST_START] == b'%08x",' % crc32c.crc32c(rest, seed)
 
 
-def _decode(
+def _decode[T: msgspec.Struct](
     line: bytes,
     type: type[T],  # noqa: A002 - as in msgspec
     path: str,

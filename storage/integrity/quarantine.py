@@ -18,7 +18,6 @@ The caller decides when this is safe. A partition's only replica must never be d
 
 import contextlib
 from collections.abc import Callable
-from typing import TypeVar
 
 from ringlog.storage.errors import DamagedLog, DamagedState, FileMissing, ReadFailed
 from ringlog.storage.fs.interface import Directory, File
@@ -43,10 +42,8 @@ from ringlog.storage.state.raft_state import (
 from ringlog.storage.state.start_state import START_STATE_NAME, load_start_state
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
 
-T = TypeVar("T")
 
-
-def open_without_tail(
+def open_without_tail[T](
     directory: Directory,
     marks: DurableMarks,
     identity: PartitionIdentity,

@@ -8,8 +8,6 @@ Each damage finding gives the unreadable offsets, from the first bad batch to th
 that can be located through the index or the next segment.
 """
 
-from typing import TypeVar
-
 import msgspec
 
 from ringlog.storage.errors import DamagedState, FileMissing, WrongDirectory
@@ -45,8 +43,6 @@ from ringlog.storage.state.raft_state import RAFT_STATE_FORMAT, RAFT_STATE_NAME,
 from ringlog.storage.state.start_state import START_STATE_FORMAT, START_STATE_NAME, StartState
 from ringlog.storage.state.voters import decode_voters
 from ringlog.storage.types import LOG_BEGIN, Position
-
-_T = TypeVar("_T", bound=msgspec.Struct)
 
 _INDEX_INTERVAL_BYTES = 4096
 _MAX_TERM = 2**31 - 1
@@ -114,14 +110,14 @@ def _is_known(name: str) -> bool:
     return is_segment or name in _KNOWN_NAMES
 
 
-def _verify_state_file(
+def _verify_state_file[T: msgspec.Struct](
     directory: Directory,
     name: str,
-    kind: type[_T],
+    kind: type[T],
     newest_format: int,
     report: PartitionReport,
     seed: int = 0,
-) -> _T | None:
+) -> T | None:
     """Return a state file's value. If it is unusable, add a finding and return None."""
     try:
         loaded = load_state(directory, name, kind, format=newest_format, seed=seed)

@@ -98,7 +98,7 @@ class JournalReplay:
         """The partitions that have entries in the file, if `clear_file` has replaced it."""
 
     @classmethod
-    def load(cls, root: Directory, marks: DurableMarks) -> "JournalReplay":
+    def load(cls, root: Directory, marks: DurableMarks) -> JournalReplay:
         """Read the last run's journal, if it left one.
 
         Raises:

@@ -1,18 +1,24 @@
 """When a log's records arrived, which their timestamps do not tell: a backfill has old ones.
 
 The log notes one offset a second, and thins these samples as they age. A record's wait is therefore
-too long by up to a second, or by a sixth. `segment-times` keeps the samples across a restart.
+too long by up to a second, or by a sixth. `segment-times` keeps the samples across a restart,
+and a replica that catches up gets the leader's. A lost sample can only lengthen a wait.
 """
 
 from array import array
 from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
 from itertools import chain
 from typing import Final
+
+from ringlog.storage.types import MAX_NUMBER
 
 INTERVAL_MS: Final = 1_000
 AGE_DIVISOR: Final = 16
 """Thinning keeps a sample that follows the previous one by this fraction of its age."""
 MIN_THINNED: Final = 64
+UNKNOWN_MS: Final = 1
+"""The time of a sample for records of whose arrival nothing is known."""
 
 
 class Arrivals:
@@ -39,6 +45,13 @@ class Arrivals:
         if len(self._offsets) >= self._thin_at:
             self._thin()
 
+    def copy(self, samples: Sequence[int], start: int, end: int) -> None:
+        """Take over another log's `flat` samples for the records from `start` up to `end`."""
+        offsets = samples[:-1:2]
+        for index in range(max(0, bisect_right(offsets, start) - 1), bisect_left(offsets, end)):
+            if (time_ms := samples[2 * index + 1]) > self.last_ms:
+                self.note(max(start, offsets[index]), time_ms)
+
     def _thin(self) -> None:
         offsets = self._offsets[:1]
         times_ms = self._times_ms[:1]
@@ -57,11 +70,15 @@ class Arrivals:
         self.last_ms = self._times_ms[-1] if index else -INTERVAL_MS
 
     def time_of(self, offset: int) -> int | None:
-        """Return when a record arrived. The first sample stands in for earlier records."""
-        if not self._offsets:
+        """Return when a record arrived, or None if that is unknown."""
+        index = bisect_right(self._offsets, offset) - 1
+        if index < 0 or self._times_ms[index] == UNKNOWN_MS:
             return None
-        return self._times_ms[max(0, bisect_right(self._offsets, offset) - 1)]
+        return self._times_ms[index]
 
-    def flat(self) -> tuple[int, ...]:
-        """Return the samples as `(offset, time, offset, time, ...)`."""
-        return tuple(chain.from_iterable(zip(self._offsets, self._times_ms, strict=True)))
+    def flat(self, start: int = 0, end: int = MAX_NUMBER) -> tuple[int, ...]:
+        """Return the samples for a range of records as `(offset, time, offset, time, ...)`."""
+        first = max(0, bisect_right(self._offsets, start) - 1)
+        part = slice(first, bisect_left(self._offsets, end))
+        pairs = zip(self._offsets[part], self._times_ms[part], strict=True)
+        return tuple(chain.from_iterable(pairs))

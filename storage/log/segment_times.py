@@ -37,10 +37,10 @@ class SegmentTimes(msgspec.Struct, frozen=True):
     appended_ms: int
     """A time at which the segment already had these contents."""
     arrivals: tuple[_Number, ...] = ()
-    """`Arrivals.flat` of the whole log. Release 0.12.0 ignores it, and does not write it."""
+    """`Arrivals.flat` of the whole log. Releases before 0.13.0 stored none."""
 
     @classmethod
-    def of(cls, segment: Segment, now_ms: int) -> "SegmentTimes":
+    def of(cls, segment: Segment, now_ms: int) -> SegmentTimes:
         """Return the times of a segment whose last append was no later than `now_ms`."""
         contents = segment.next_offset, segment.size_bytes, segment.max_timestamp
         return cls(segment.base_offset, contents, segment.created_ms, now_ms)
@@ -67,6 +67,8 @@ class SegmentAge(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """A time by which all records below `next_offset` had been appended, or 0 if none is known."""
     paused_until_ms: _Number
     """The end of the leader's `retention_pause`, or 0."""
+    arrivals: tuple[_Number, ...] = ()
+    """`Arrivals.flat` of the records that are sent with it. Release 0.13.0 does not send it."""
 
 
 def load_segment_times(files: PartitionFiles) -> SegmentTimes | None:

@@ -166,7 +166,7 @@ class Tally:
             self._end_transaction(producer_id, commits=not is_aborted)
         return self._take_from(0), self._copies
 
-    def prepend(self, earlier: "Tally", outcomes: Outcomes) -> None:
+    def prepend(self, earlier: Tally, outcomes: Outcomes) -> None:
         """Take over the tally of the batches just below `known_from`, which are all decided."""
         spans, copies = earlier.finish(outcomes)
         self._add_all([*spans, *self._take_from(0)])

@@ -82,7 +82,6 @@ KEEP_GIL = 0
 
 _CRC_START = 21
 _MAX_OFFSET = 2**63 - 1
-_MAX_SEQUENCE = 2**31 - 1
 
 
 class BatchHeader(msgspec.Struct, gc=False, frozen=True):
@@ -144,13 +143,6 @@ class BatchHeader(msgspec.Struct, gc=False, frozen=True):
     def has_append_time(self) -> bool:
         """True if the broker set `max_timestamp` and it applies to every record (LogAppendTime)."""
         return bool(self.attributes & LOG_APPEND_TIME_FLAG)
-
-    @property
-    def last_sequence(self) -> int:
-        """The last record's sequence number, wrapping around to 0, or `NO_SEQUENCE`."""
-        if self.base_sequence == NO_SEQUENCE:
-            return NO_SEQUENCE
-        return (self.base_sequence + self.last_offset_delta) & _MAX_SEQUENCE
 
 
 def peek_size(buffer: Buffer, position: int) -> int | None:

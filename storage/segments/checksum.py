@@ -93,7 +93,7 @@ class ExpectedBytes:
         self._passed = False
         self._lock = threading.Lock()
 
-    def unverified_copy(self) -> "ExpectedBytes":
+    def unverified_copy(self) -> ExpectedBytes:
         """Return a copy that has not been verified yet."""
         return ExpectedBytes(self.size_bytes, self.next_offset, self.crc)
 

@@ -63,9 +63,9 @@ class SparseIndex:
         self,
         base_offset: Offset,
         interval_bytes: int,
-        offsets: "array[int] | None" = None,
-        positions: "array[int] | None" = None,
-        max_before: "array[int] | None" = None,
+        offsets: array[int] | None = None,
+        positions: array[int] | None = None,
+        max_before: array[int] | None = None,
     ) -> None:
         """Create an empty index, or one from three arrays of equal length."""
         self.base_offset = base_offset
@@ -158,7 +158,7 @@ class SparseIndex:
         i = bisect_right(self._positions, position, 0, len(self._offsets))
         return Offset(self.base_offset + self._offsets[i]) if i < len(self._offsets) else None
 
-    def prefix(self, size_bytes: int) -> "SparseIndex":
+    def prefix(self, size_bytes: int) -> SparseIndex:
         """Return a copy with only the entries below byte `size_bytes`."""
         count = bisect_left(self._positions, size_bytes, 0, len(self._offsets))
         return SparseIndex(
@@ -169,7 +169,7 @@ class SparseIndex:
             self._max_before[:count],
         )
 
-    def with_entry(self, offset: Offset, position: int, max_timestamp: int) -> "SparseIndex":
+    def with_entry(self, offset: Offset, position: int, max_timestamp: int) -> SparseIndex:
         """Return a copy with one more entry. `max_timestamp` is the segment's largest timestamp."""
         offsets, positions, max_before = self._offsets[:], self._positions[:], self._max_before[:]
         i = bisect_left(positions, position)
@@ -217,7 +217,7 @@ def decode_index_header(index_file: Buffer) -> tuple[int, Coverage] | None:
 
 
 def _encode_file(
-    magic: bytes, coverage: Coverage, entries: "array[int]", count: int, seed: int
+    magic: bytes, coverage: Coverage, entries: array[int], count: int, seed: int
 ) -> bytes:
     if sys.byteorder == "little":
         entries.byteswap()

@@ -130,7 +130,7 @@ class Segment:
         """The size and CRC that `check` must verify before data is served, or None if verified."""
 
     @classmethod
-    def from_seal(cls, seal: Seal) -> "Segment":
+    def from_seal(cls, seal: Seal) -> Segment:
         """Return the closed segment that `seal` describes. Its index is loaded on demand."""
         segment = cls(
             seal.base_offset,
@@ -149,7 +149,7 @@ class Segment:
     @classmethod
     def unproven(
         cls, base_offset: Offset, next_offset: Offset, size_bytes: int, now_ms: int
-    ) -> "Segment":
+    ) -> Segment:
         """Return a closed segment that has lost its seal and index, and possibly its file."""
         segment = cls(
             base_offset,
@@ -164,7 +164,7 @@ class Segment:
         return segment
 
     @classmethod
-    def from_coverage(cls, covered: Coverage, index: SparseIndex) -> "Segment":
+    def from_coverage(cls, covered: Coverage, index: SparseIndex) -> Segment:
         """Return the active segment described by an index that was saved at a clean shutdown."""
         segment = cls(
             covered.base_offset,
@@ -210,7 +210,7 @@ class Segment:
 
     def shortened(
         self, size_bytes: int, next_offset: Offset, max_timestamp: int, index: SparseIndex
-    ) -> "Segment":
+    ) -> Segment:
         """Return a new active segment with only the batches below `next_offset`."""
         short = Segment(
             self.base_offset,

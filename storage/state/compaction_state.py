@@ -38,7 +38,7 @@ class CompactionState(msgspec.Struct, frozen=True):
     """The range from the first to the last batch that the latest pass could not decode."""
 
     @classmethod
-    def for_copy(cls, horizon: Offset) -> "CompactionState":
+    def for_copy(cls, horizon: Offset) -> CompactionState:
         """Return the state of an empty replica that is filled by a leader with this horizon."""
         return cls(target=horizon, clean=horizon, horizon=horizon)
 
@@ -47,7 +47,7 @@ class CompactionState(msgspec.Struct, frozen=True):
         """True if the replica has records or tombstones to remove."""
         return self.clean < self.target or self.purged < self.horizon
 
-    def advanced(self, target: Offset, horizon: Offset) -> "CompactionState":
+    def advanced(self, target: Offset, horizon: Offset) -> CompactionState:
         """Return the state with a raised target, and a raised horizon if the log is that clean."""
         horizon = horizon if self.horizon < horizon <= self.clean else self.horizon
         return replace(self, target=max(self.target, target), horizon=horizon)
@@ -60,7 +60,7 @@ class CompactionState(msgspec.Struct, frozen=True):
         found_tombstones: bool,
         undecodable: tuple[Offset, Offset] | None,
         now_ms: int,
-    ) -> "CompactionState":
+    ) -> CompactionState:
         """Return the state after a pass that compacted up to `clean`."""
         times = [one for one in self.tombstone_times if one[0] > self.horizon]
         if found_tombstones:
@@ -72,7 +72,7 @@ class CompactionState(msgspec.Struct, frozen=True):
             self, clean=clean, purged=purged, tombstone_times=tuple(times), undecodable=undecodable
         )
 
-    def cancelled(self) -> "CompactionState":
+    def cancelled(self) -> CompactionState:
         """Return the state without the compaction that is due. A running pass then ends."""
         return replace(self, target=self.clean)
 
@@ -94,7 +94,7 @@ class CompactionState(msgspec.Struct, frozen=True):
         has_removed_enough = other_clean <= max(self.clean, offset)
         return has_removed_enough and self.horizon <= max(other_clean, offset)
 
-    def capped(self, end: Offset) -> "CompactionState":
+    def capped(self, end: Offset) -> CompactionState:
         """Return the state with no offset above `end`, for a log that has lost its newer part."""
         return CompactionState(
             min(self.target, end),

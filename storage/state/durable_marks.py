@@ -143,7 +143,7 @@ class DurableMarks:
         self._flushed = 0
 
     @classmethod
-    def open(cls, directory: Directory, *, repair: bool = True) -> "DurableMarks":
+    def open(cls, directory: Directory, *, repair: bool = True) -> DurableMarks:
         """Open the file, creating it if needed, and read all marks.
 
         With `repair`, a file that has an unreadable page is rebuilt, because a partial write to

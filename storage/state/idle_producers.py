@@ -54,7 +54,7 @@ class _Block(NamedTuple):
     """No row has a batch above this offset."""
 
     @classmethod
-    def of(cls, rows: Sequence[ProducerSnapshot]) -> "_Block":
+    def of(cls, rows: Sequence[ProducerSnapshot]) -> _Block:
         ids = b"".join(_ID.pack(row.producer_id) for row in rows)
         data = zlib.compress(msgspec.msgpack.encode(rows), level=1)
         return cls(ids, data, len(rows), max(row.batches[-1].base_offset for row in rows))
@@ -96,22 +96,22 @@ class IdleProducers:
         block, index = place
         return self._blocks[block].rows()[index]
 
-    def without(self, producer_id: ProducerId) -> "IdleProducers":
+    def without(self, producer_id: ProducerId) -> IdleProducers:
         """Return a copy without a producer that is here."""
         place = self._locate(producer_id)
         assert place is not None
         return self._without_row(*place)
 
-    def without_oldest(self) -> "IdleProducers":
+    def without_oldest(self) -> IdleProducers:
         """Return a copy without the first row."""
         return self._without_row(0, 0)
 
-    def split(self, offset: Offset) -> tuple["IdleProducers", "IdleProducers"]:
+    def split(self, offset: Offset) -> tuple[IdleProducers, IdleProducers]:
         """Split before the first block that may have a batch from `offset` on. Decodes no row."""
         older = list(takewhile(lambda block: block.last_offset < offset, self._blocks))
         return IdleProducers(older), IdleProducers(self._blocks[len(older) :])
 
-    def extended(self, rows: Sequence[ProducerSnapshot]) -> "IdleProducers":
+    def extended(self, rows: Sequence[ProducerSnapshot]) -> IdleProducers:
         """Return a copy with more rows at its end.
 
         Neighbouring blocks that fit into one are merged, which frees their removed rows and keeps
@@ -137,7 +137,7 @@ class IdleProducers:
                 return number, at // _ID.size
         return None
 
-    def _without_row(self, number: int, index: int) -> "IdleProducers":
+    def _without_row(self, number: int, index: int) -> IdleProducers:
         blocks = list(self._blocks)
         ids = blocks[number].ids
         at = index * _ID.size

@@ -66,20 +66,20 @@ class TableSnapshot(msgspec.Struct, frozen=True):
     idle: IdleProducers | UnsetType = UNSET
     """The rows before `producers`. They cannot be encoded, so use `expanded` first."""
 
-    def expanded(self) -> "TableSnapshot":
+    def expanded(self) -> TableSnapshot:
         """Return the stored form, in which `producers` has all rows."""
         if not self.idle:
             return self
         return TableSnapshot((*self.idle, *self.producers), self.transactions)
 
-    def compressed(self) -> "TableSnapshot":
+    def compressed(self) -> TableSnapshot:
         """Return the form to keep in memory if all producers are idle."""
         if len(self.producers) < BLOCK_ROWS:
             return self
         idle = (self.idle or NO_IDLE_PRODUCERS).extended(self.producers)
         return TableSnapshot((), self.transactions, idle)
 
-    def below(self, offset: Offset) -> "TableSnapshot":
+    def below(self, offset: Offset) -> TableSnapshot:
         """Return the rows without their batches from `offset` on, and without transactions.
 
         This stands in for the table at `offset`. It lacks only what later batches have displaced,

@@ -191,7 +191,7 @@ class RaftLog:
     @classmethod
     def from_scan(
         cls, base: Position, term_before: LeaderEpoch, scanned: Iterable[ControlEntry]
-    ) -> "RaftLog":
+    ) -> RaftLog:
         """Build a log from the result of `scan_entries`, keeping the entries from `base` on.
 
         Entries below the base are leftovers of an interrupted log start move. If the others do not

@@ -55,7 +55,7 @@ class StartState(msgspec.Struct, frozen=True, kw_only=True):
     deleted_ms: int | UnsetType = UNSET
     """The newest timestamp below the base. Unset if nothing is deleted, or if it is not known."""
     was_emptied: bool | UnsetType = UNSET
-    """Set if the log had no record left when its base moved here. Release 0.12.0 drops it."""
+    """Set if the log had no record left when its base moved here."""
 
     @property
     def base(self) -> Position:
@@ -67,11 +67,11 @@ class StartState(msgspec.Struct, frozen=True, kw_only=True):
         """The value of `deleted_ms`, or `NO_TIMESTAMP` if it is unset."""
         return NO_TIMESTAMP if self.deleted_ms is UNSET else self.deleted_ms
 
-    def expanded(self) -> "StartState":
+    def expanded(self) -> StartState:
         """Return the form to store or send."""
         return msgspec.structs.replace(self, producers=self.producers.expanded())
 
-    def compressed(self) -> "StartState":
+    def compressed(self) -> StartState:
         """Return the form to keep in memory, since the producers at the base are rarely read."""
         return msgspec.structs.replace(self, producers=self.producers.compressed())
 

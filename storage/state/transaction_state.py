@@ -42,7 +42,7 @@ class TransactionState(msgspec.Struct, frozen=True, array_like=True):
         """The first offset of the oldest open transaction."""
         return next(iter(self.open.values()))[0] if self.open else None
 
-    def after(self, header: BatchHeader, offset: Offset) -> "TransactionState":
+    def after(self, header: BatchHeader, offset: Offset) -> TransactionState:
         """Return the state after a transactional batch or a marker at `offset`."""
         producer_id = header.producer_id
         if header.is_control != (producer_id in self.open):
@@ -63,13 +63,13 @@ class TransactionState(msgspec.Struct, frozen=True, array_like=True):
             chunks, entry = chunks[:-1], chunks[-1] + entry
         return replace(state, aborted=(*chunks, entry))
 
-    def after_loss(self, begin: int, end: int) -> "TransactionState":
+    def after_loss(self, begin: int, end: int) -> TransactionState:
         """Return the state after the offsets [`begin`, `end`), whose batches are unknown."""
         were_open = [(producer_id, first, begin) for producer_id, (first, _) in self.open.items()]
         lost = (*self.lost, *were_open, (NO_PRODUCER_ID, begin, end))
         return replace(self, open={}, lost=lost)
 
-    def trimmed(self, offset: int) -> "TransactionState":
+    def trimmed(self, offset: int) -> TransactionState:
         """Return the state for a log that has no transactional batch below `offset`."""
         aborted = self.aborted[bisect_left(self.aborted, offset, key=_last_marker) :]
         lost = tuple(one for one in self.lost if one[2] > offset)

@@ -24,11 +24,14 @@ from ringlog.tools.soak.soak import Soak
 from tests.cluster.chaos_scenarios import SCENARIOS
 from tests.cluster.chaos_world import TOPIC, chaos_world
 
+MIN_RECORDS = 1_000
+MIN_RECORDS_PER_S = 300
+
 
 def run(
     name: str, folder: Path, *, seed: int, seconds: float, is_sandbox: bool
 ) -> dict[str, object]:
-    """Repeat a scenario for `seconds` and return its statistics. Raise if a check fails."""
+    """Repeat a scenario for `seconds` or more. Return its statistics, or raise if a check fails."""
     rng = random.Random(seed)
     scenario = SCENARIOS[name]
     rounds = 0
@@ -38,7 +41,9 @@ def run(
             soak = Soak(journal, load)
             with soak.phase() as world.phase:
                 end_s = time.monotonic() + seconds
-                while time.monotonic() < end_s:
+                # One round can be a single long outage, which leaves too few records to judge.
+                least = max(MIN_RECORDS, MIN_RECORDS_PER_S * seconds)
+                while time.monotonic() < end_s or world.phase.acknowledged <= least:
                     journal.add("note", f"round {rounds}: {name}")
                     scenario.inject(world)
                     journal.add("note", f"round {rounds}: healing")

@@ -10,7 +10,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint
@@ -29,8 +28,6 @@ from ringlog.replication.messages import (
     Payload,
 )
 from ringlog.storage.types import Offset, Position
-
-T = TypeVar("T")
 
 CLUSTER_ID = "c" * 32
 TOPIC = bytes(range(16))
@@ -120,7 +117,7 @@ class GossipNode:
     def start(self) -> None:
         self._thread.start()
 
-    def call(self, call: Callable[[], T]) -> T:
+    def call[T](self, call: Callable[[], T]) -> T:
         """Run `call` on the reactor thread and return its result."""
         done = threading.Event()
         results: list[T] = []
@@ -148,7 +145,7 @@ class GossipNode:
         self.replica_links.set_brokers(brokers)
         self.gossip.set_peers(brokers)
 
-    def sees(self, other: "GossipNode") -> bool:
+    def sees(self, other: GossipNode) -> bool:
         return self.call(lambda: self.gossip.is_connected(other.broker_id))
 
     def replica_states(self) -> dict[int, dict[int, ReplicaState]]:

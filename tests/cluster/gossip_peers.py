@@ -13,7 +13,7 @@ from tests.fixtures.waiting import until
 
 
 @contextlib.contextmanager
-def process(broker_id: int, directory: Path) -> Iterator["subprocess.Popen[bytes]"]:
+def process(broker_id: int, directory: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run a gossip node in a child process, and kill it when the block ends."""
     command = [sys.executable, "-m", "tests.cluster.gossip_node", str(broker_id), str(directory)]
     child = subprocess.Popen(command, cwd=ROOT)

@@ -1,7 +1,6 @@
 """A minimal group member that sends raw requests, to test coordinators without the consumer."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from ringlog.client.errors import DeadlineExceeded, error_from
 from ringlog.client.network.io_thread import Client
@@ -12,8 +11,6 @@ from ringlog.client.runtime.config import ClientConfig
 
 TIMEOUT_MS = 30_000
 
-M = TypeVar("M", bound=Message)
-
 
 class CoordinatorClient:
     """Sends group requests with the client's routing and retries. Use it in a `with` block."""
@@ -21,7 +18,7 @@ class CoordinatorClient:
     def __init__(self, addresses: Sequence[str]) -> None:
         self.client = Client(ClientConfig(tuple(addresses)))
 
-    def __enter__(self) -> "CoordinatorClient":
+    def __enter__(self) -> CoordinatorClient:
         return self
 
     def __exit__(self, *_error: object) -> None:
@@ -33,7 +30,7 @@ class CoordinatorClient:
         answer = self.client.call(AT_CONTROLLER, body, timeout_ms=TIMEOUT_MS)
         answer.expect(g.PrepareGroupResponse)
 
-    def request(self, group_id: str, body: Message, kind: type[M]) -> M:
+    def request[M: Message](self, group_id: str, body: Message, kind: type[M]) -> M:
         """Send a request to the group's coordinator and return the response."""
         route = AtLeader(g.GROUPS_TOPIC, g.coordinator_partition(group_id))
         return self.client.call(route, body, timeout_ms=TIMEOUT_MS).expect(kind)

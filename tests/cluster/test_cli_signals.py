@@ -18,23 +18,23 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 pytestmark = pytest.mark.usefixtures("no_ignored_signals")
 
 
-def by_terminal(program: "subprocess.Popen[bytes]") -> None:
+def by_terminal(program: subprocess.Popen[bytes]) -> None:
     """Send SIGINT to the process group, as Ctrl-C in a terminal does."""
     os.killpg(program.pid, signal.SIGINT)
 
 
-def by_timeout(program: "subprocess.Popen[bytes]") -> None:
+def by_timeout(program: subprocess.Popen[bytes]) -> None:
     """Send SIGTERM to the process and then to its group, as `timeout` does."""
     program.send_signal(signal.SIGTERM)
     os.killpg(program.pid, signal.SIGTERM)
 
 
-def by_hangup(program: "subprocess.Popen[bytes]") -> None:
+def by_hangup(program: subprocess.Popen[bytes]) -> None:
     """Send SIGHUP to the process group, as closing the terminal does."""
     os.killpg(program.pid, signal.SIGHUP)
 
 
-def started(*arguments: str | Path) -> "subprocess.Popen[bytes]":
+def started(*arguments: str | Path) -> subprocess.Popen[bytes]:
     """Start a `ringlog` command in a new process session."""
     return subprocess.Popen(
         command(*arguments),
@@ -60,7 +60,7 @@ def processes_at(folder: Path) -> list[str]:
     return found
 
 
-def by_double_ctrl_c(program: "subprocess.Popen[bytes]") -> None:
+def by_double_ctrl_c(program: subprocess.Popen[bytes]) -> None:
     """Press Ctrl-C twice, far enough apart that the second is not ignored as a duplicate."""
     by_terminal(program)
     threading.Event().wait(1.5 * DUPLICATE_WINDOW_S)
@@ -73,7 +73,7 @@ def by_double_ctrl_c(program: "subprocess.Popen[bytes]") -> None:
     [(by_terminal, 130), (by_timeout, 143), (by_hangup, 129), (by_double_ctrl_c, 130)],
 )
 def test_interrupted_benchmark_leaves_no_processes_or_data(
-    end: Callable[["subprocess.Popen[bytes]"], None], code: int, tmp_path: Path
+    end: Callable[[subprocess.Popen[bytes]], None], code: int, tmp_path: Path
 ) -> None:
     program = started("bench", "produce", "--records", "1024", "--value-bytes", "0",
                       "--runs", "1000000", "--data-dir", tmp_path)  # fmt: skip

@@ -33,7 +33,7 @@ def until_stored(broker: CliBroker, records: int) -> None:
         )
 
 
-def finish(process: "subprocess.Popen[bytes]") -> tuple[int, bytes, bytes]:
+def finish(process: subprocess.Popen[bytes]) -> tuple[int, bytes, bytes]:
     out, err = process.communicate(timeout=WAIT_TIMEOUT_S)
     return process.returncode, out, err
 

@@ -25,7 +25,9 @@ def test_a_broker_that_missed_deletions_leads_without_the_deleted_keys(cluster):
 
     make_topic(cluster, TOPIC)
     with cluster.admin() as admin:
-        admin.alter_topic(TOPIC, {"cleanup.policy": "compact", "delete.retention.ms": 0})
+        admin.alter_topic(
+            TOPIC, {"cleanup.policy": "compact", "delete.retention.ms": 0}, accept_loss=True
+        )
         send((number % 100, b"%d" % number) for number in range(1000))
         admin.compact_topic(TOPIC)
 

@@ -184,7 +184,9 @@ def test_failed_dead_letter_write_blocks_commit_and_shows_in_health(
         assert "full.full.dlq" not in admin.list_topics()
         consumer.reject(taken[0], reason="the first makes their topic")
         wait_for_dead_letter(cluster, "full", "full")
-        admin.alter_topic("full.full.dlq", {"cleanup.policy": "compact"})  # needs keys
+        admin.alter_topic(
+            "full.full.dlq", {"cleanup.policy": "compact"}, accept_loss=True
+        )  # needs keys
         consumer.reject(taken[1], reason="cannot")
         consumer.ack(taken[2])
 
@@ -210,7 +212,7 @@ def test_failed_dead_letter_write_blocks_commit_and_shows_in_health(
 
 def member(
     cluster: LocalCluster, topic: str, group: str, poison: str = ""
-) -> "subprocess.Popen[str]":
+) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [sys.executable, "-c", _MEMBER, topic, group, poison, *cluster.addresses],
         stdout=subprocess.PIPE,
@@ -331,6 +333,30 @@ def test_killing_member_and_coordinator_under_load_loses_no_records(cluster: Loc
     finally:
         victim.kill()
         victim.wait()
+
+
+def test_a_rate_holds_after_its_coordinator_is_killed(cluster: LocalCluster) -> None:
+    make_topic(cluster, "rated")
+    fill(cluster, "rated", [b"job"] * 2_000)
+    with consumer_of(cluster, "rated", group_id="rated", rate="20/s") as consumer:
+        times: list[float] = []
+
+        def has_taken(count: int) -> bool:
+            for record in consumer.poll(0.1):
+                times.append(time.monotonic())
+                consumer.ack(record)
+            return len(times) >= count
+
+        until(lambda: has_taken(3), timeout_s=WAIT_TIMEOUT_S)
+        coordinator = leaders(cluster, GROUPS_TOPIC)[coordinator_partition("rated")]
+        cluster.kill_broker(coordinator)
+        try:
+            until(lambda: has_taken(30), timeout_s=WAIT_TIMEOUT_S)
+            assert consumer.group_settings()["rate"] == "20/s"
+        finally:
+            cluster.start_broker(coordinator)
+    # The first calls after the kill may have the old coordinator's permit, or an early one.
+    assert times[29] - times[9] >= 0.75
 
 
 def test_shared_group_processes_each_record_once(cluster: LocalCluster) -> None:

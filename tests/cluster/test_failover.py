@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TypeVar
 
 import pytest
 
@@ -32,8 +31,6 @@ from tests.fixtures.replicated_cluster import (
     wait_until_in_sync,
 )
 from tests.fixtures.zookeeper import ZooKeeperProcess
-
-R = TypeVar("R")
 
 PARTITIONS = 12
 ATTEMPTS = 5
@@ -117,7 +114,7 @@ def report(what: str, gaps_ms: list[float], **more: object) -> None:
     sys.stdout.write(json.dumps({"what": what, "gaps": len(gaps_ms), **row, **more}) + "\n")
 
 
-def first_fast_attempt(attempt: Callable[[], R], is_fast: Callable[[R], bool]) -> R:
+def first_fast_attempt[R](attempt: Callable[[], R], is_fast: Callable[[R], bool]) -> R:
     """Repeat `attempt` until its result is fast enough, and return that result.
 
     A machine stall spoils only one attempt, whereas code that waits for a timeout fails them all.

@@ -42,7 +42,7 @@ def test_every_partition_gets_three_replicas_again_and_no_record_is_lost(tmp_pat
         assert main(["cluster", "balance", "pause", "-b", cluster.address]) == 0
         capfd.readouterr()
         main(["cluster", "status", "-b", cluster.address])
-        assert "balancer (heal): paused" in capfd.readouterr().out
+        assert "balancer: paused" in capfd.readouterr().out
         with console_for(cluster.address) as url, Browser(url) as browser:
             browser.wait_for("/", "Balancer: heal paused")
 
@@ -74,6 +74,6 @@ def test_topics_that_named_no_factor_grow_to_three_replicas_as_brokers_join(tmp_
         assert not is_at_risk()
         admin.apply_plan(admin.make_replication_plan("orders", 1, allow_fewer=True).plan_id)
         until(lambda: factors()[0] == 1)
-        until(lambda: admin.describe_balancer().text == "it has nothing to do")
+        until(lambda: admin.describe_balancer().text == "idle")
         assert (factors()[0], is_at_risk()) == (1, False)
         assert [one.value for one in cluster.records("orders")] == [b"first"]

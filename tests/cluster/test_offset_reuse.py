@@ -34,18 +34,21 @@ def produce(address: str, word: str, count: int) -> list[bytes]:
     return values
 
 
-def read(consumer: Consumer, wanted: list[bytes], *, acks: bool) -> None:
-    """Poll until every value in `wanted` has arrived."""
+def read(consumer: Consumer, wanted: list[bytes], *, acks: bool) -> list[Record]:
+    """Poll until every value in `wanted` has arrived, and return the records."""
     missing = set(wanted)
+    records = []
 
     def has_all() -> bool:
         for record in consumer.poll(0.05):
             missing.discard(record.value)
+            records.append(record)
             if acks:
                 consumer.ack(record)
         return not missing
 
     until(has_all, timeout_s=20, what=lambda: sorted(missing))
+    return records
 
 
 def segment_of(broker: BrokerProcess) -> Path:
@@ -110,7 +113,7 @@ def test_no_consumer_skips_records_at_reused_offsets(
             consumer.commit()
         idle.close()
         read(plain, old, acks=False)
-        read(slow, old, acks=False)  # the coordinator has no acks for these records
+        held = read(slow, old, acks=False)  # the coordinator has no acks for these records
 
         lose(broker_process, kept_bytes)
         new = refill_unseen(broker_process, count)
@@ -119,7 +122,7 @@ def test_no_consumer_skips_records_at_reused_offsets(
             read(plain, new, acks=False)
         plain.seek(TOPIC, 0, KEPT)
         read(plain, new, acks=False)
-        slow.commit()
+        slow.commit(held)
         for group_id, consumer in {**groups, "idle": reader("idle"), "slow": slow}.items():
             try:
                 read(consumer, new, acks=True)

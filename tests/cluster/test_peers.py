@@ -99,7 +99,7 @@ class PeerRecorder:
         self.peers.attach(self)
         self._thread = threading.Thread(target=self.reactor.run, daemon=True)
 
-    def __enter__(self) -> "PeerRecorder":
+    def __enter__(self) -> PeerRecorder:
         self._thread.start()
         return self
 

@@ -158,7 +158,7 @@ def test_replica_is_notified_when_peer_connects_and_disconnects() -> None:
 
 
 @contextlib.contextmanager
-def with_peer_process(tmp_path: Path) -> Iterator[tuple[ReplicaNode, "subprocess.Popen[bytes]"]]:
+def with_peer_process(tmp_path: Path) -> Iterator[tuple[ReplicaNode, subprocess.Popen[bytes]]]:
     """Run broker 1 in this process, connected to an echoing broker 2 in a child process."""
     local = ReplicaNode(GossipNode(1))
     (tmp_path / "1").write_text(str(local.node.endpoint), encoding="utf-8")

@@ -23,7 +23,12 @@ from tests.fixtures.software import ZOOKEEPER, needs
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
-GUIDES = ("docs/guides/groups.md", "docs/reference/poll-loops.md", "docs/operations/cluster.md")
+GUIDES = (
+    "docs/guides/groups.md",
+    "docs/guides/scaling.md",
+    "docs/reference/poll-loops.md",
+    "docs/operations/cluster.md",
+)
 BLOCK = re.compile(r"^```(python|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 

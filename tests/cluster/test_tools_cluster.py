@@ -32,7 +32,7 @@ WAIT_TIMEOUT_S = 90
 class Run:
     """A running `tools/cluster` process and its start-up output."""
 
-    def __init__(self, process: "subprocess.Popen[str]") -> None:
+    def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
         self.text = ""
 

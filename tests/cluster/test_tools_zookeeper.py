@@ -20,7 +20,7 @@ pytestmark = needs(*ZOOKEEPER)
 
 
 @contextmanager
-def script(*arguments: str | Path) -> Iterator["subprocess.Popen[str]"]:
+def script(*arguments: str | Path) -> Iterator[subprocess.Popen[str]]:
     process = subprocess.Popen(
         [ROOT / "tools/zookeeper", *map(str, arguments)],
         stdout=subprocess.PIPE,
@@ -35,7 +35,7 @@ def script(*arguments: str | Path) -> Iterator["subprocess.Popen[str]"]:
         process.communicate(timeout=WAIT_TIMEOUT_S)
 
 
-def text_of(process: "subprocess.Popen[str]") -> str:
+def text_of(process: subprocess.Popen[str]) -> str:
     """Wait until the server is ready, and return the script's start-up output."""
     assert process.stdout is not None
     lines = []

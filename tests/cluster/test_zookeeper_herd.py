@@ -65,7 +65,7 @@ class Counts(NamedTuple):
 class Herd:
     """A set of `herd_of_clients.py` processes."""
 
-    def __init__(self, processes: "list[subprocess.Popen[str]]") -> None:
+    def __init__(self, processes: list[subprocess.Popen[str]]) -> None:
         self._processes = processes
 
     def count(self) -> tuple[int, int]:
@@ -97,7 +97,7 @@ class Herd:
         return rates
 
     @staticmethod
-    def _line(process: "subprocess.Popen[str]") -> str:
+    def _line(process: subprocess.Popen[str]) -> str:
         assert process.stdout is not None
         line = process.stdout.readline()
         assert line, "a process of clients ended"

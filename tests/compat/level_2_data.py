@@ -48,7 +48,10 @@ async def use_queue(address, new_rows, count):
     try:
         writer = await ringlog.queue.write("rows", num_buckets=1, backend_options=KEPT)
         await writer.put(new_rows)
-        return await (await ringlog.queue.read("rows", name="trainer")).get(limit=count)
+        reader = await ringlog.queue.read("rows", name="trainer")
+        found = await reader.get(limit=count)
+        await reader.commit()
+        return found
     finally:
         await ringlog.shutdown()
 

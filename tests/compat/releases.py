@@ -23,6 +23,7 @@ COMMITS = {
     "0.10.0": "19c3483b",
     "0.11.0": "acc184d0",
     "0.12.0": "349fa814",
+    "0.13.0": "ad2e319c",
 }
 OLDEST_BROKER = "{}.{}.0".format(*releases.OLDEST_BROKER)
 OLDEST_CLIENT = "{}.{}.0".format(*releases.OLDEST_CLIENT)

@@ -98,6 +98,8 @@ def check(address, other_topics=()):
             expected = [(0, offset) for offset in range(COMMITTED[0], 301)] + [(1, 40)]
             records = receive(consumer, len(expected))
             assert sorted((each.partition, each.offset) for each in records) == expected
+            for record in records:
+                consumer.ack(record)
             consumer.commit()
             assert consumer.committed("orders", 0) == 301
         assert admin.redrive("orders", "billing", only_this_group=False).redriven == 1

@@ -18,6 +18,7 @@ from tests.compat import (
     level_10_data,
     level_11_data,
     level_12_data,
+    level_13_data,
     sample_data,
 )
 from tests.fixtures.broker import InProcessBroker
@@ -41,6 +42,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_10_0", [level_10_data]),
         ("0_11_0", [level_11_data]),
         ("0_12_0", [level_12_data]),
+        ("0_13_0", [level_13_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):

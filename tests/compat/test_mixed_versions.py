@@ -9,7 +9,8 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, UnsupportedVersion
+from ringlog.client import Admin, BatchProducer, Consumer, RinglogError, UnsupportedVersion
+from ringlog.client.errors import InvalidConfig
 from ringlog.registry.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL
 from ringlog.tools.launch.broker_process import BrokerFailed, BrokerProcess
 from ringlog.tools.launch.local_cluster import LocalCluster
@@ -81,30 +82,6 @@ def test_work_queue_with_different_versions(old_side, release, tmp_path):
     broker.start()
     try:
         subprocess.run([*python(client_root, POOL), broker.address], check=True)
-    finally:
-        broker.stop()
-
-
-def test_a_broker_that_cannot_count_records_gives_upper_bounds(release, tmp_path):
-    broker = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
-    broker.start()
-    try:
-        with Admin(broker.address) as admin:
-            admin.create_topic("t", partitions=1)
-            admin.reset_group("g", "t", "earliest", create=True)
-            with BatchProducer(broker.address) as producer:
-                for _ in range(3):
-                    producer.send("t", b"x")
-            (row,) = admin.describe_group("g").partitions
-            assert (row.lag, row.is_lag_exact, row.lag_seconds) == (3, False, -1)
-            count = admin.count_records(admin.describe_topic("t"), {0: (1, 3)})[0]
-            assert (count.records, count.is_exact) == (2, False)
-            with pytest.raises(UnsupportedVersion):
-                admin.pause_group("g")
-            preview = admin.preview_reset("g", "t", "latest")
-            assert (preview.skipped, preview.is_exact) == (3, False)
-        with Consumer("t", group_id="g", bootstrap_servers=broker.address) as consumer:
-            assert sum(consumer.lag().values()) == 3
     finally:
         broker.stop()
 
@@ -280,7 +257,7 @@ def test_an_older_client_is_refused(release, tmp_path):
     assert f"only with clients of {OLDEST_CLIENT} and later" in " ".join(done.stderr.split())
 
 
-@of_releases("0.1.0", "0.11.0")
+@of_releases("0.1.0", "0.12.0")
 def test_an_older_broker_is_refused(release, tmp_path):
     with (
         running(release, tmp_path / "old") as broker,
@@ -290,11 +267,11 @@ def test_an_older_broker_is_refused(release, tmp_path):
         admin.list_topics()
 
 
-@of_releases("0.11.0")
+@of_releases("0.12.0")
 def test_a_broker_does_not_start_beside_an_older_release(release, zookeeper, tmp_path):
     code = Installations(tmp_path, release)
     with LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=code.programs) as cluster:
-        with pytest.raises(BrokerFailed, match=r"release 0\.11\.0: 2, 3.*stop all brokers"):
+        with pytest.raises(BrokerFailed, match=r"release 0\.12\.0: 2, 3.*stop all brokers"):
             code.restart(cluster, 1, ROOT)
         code.install(1, release)
         cluster.start_broker(1)  # the refused start has changed nothing
@@ -307,14 +284,49 @@ def test_a_broker_does_not_start_beside_an_older_release(release, zookeeper, tmp
             cluster.start_broker(2)
 
 
-def test_a_pause_ends_the_rollback_to_the_last_release(release, tmp_path):
+def test_a_pause_survives_a_rollback_to_the_last_release(release, tmp_path):
     with running(release, tmp_path) as broker, Admin(broker.address) as admin:
         admin.create_topic("t", partitions=1)
         admin.reset_group("g", "t", "earliest", create=True)
     with running(ROOT, tmp_path) as broker, Admin(broker.address) as admin:
-        admin.pause_group("g")
+        pause = admin.pause_group("g", reason="wrong prices")
+    with running(release, tmp_path) as broker, Admin(broker.address) as admin:
+        assert admin.describe_group("g").pause == pause
+
+
+def test_the_last_release_gets_no_rate_and_a_rate_rules_out_a_rollback(release, tmp_path):
+    with running(release, tmp_path) as broker, Admin(broker.address) as admin:
+        admin.create_topic("t", partitions=1)
+        with pytest.raises(UnsupportedVersion, match="cannot enforce a rate"):
+            Consumer("t", bootstrap_servers=broker.address, group_id="g", rate="5/s")
+        with pytest.raises(UnsupportedVersion, match="cannot enforce a rate"):
+            admin.alter_group("g", rate="5/s")
+    with running(ROOT, tmp_path) as broker, Admin(broker.address) as admin:
+        admin.alter_group("g", max_attempts=7)
+    with running(release, tmp_path) as broker, Admin(broker.address) as admin:
+        assert admin.describe_group("g").settings["max_attempts"] == 7
+    with running(ROOT, tmp_path) as broker, Admin(broker.address) as admin:
+        admin.alter_group("g", rate="5/s")
+        assert admin.describe_group("g").settings["rate"] == "5/s"
     with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
         BrokerProcess(tmp_path, program=python(release, RUN_CLI)).start()
+
+
+def test_a_rate_is_refused_while_a_broker_runs_the_last_release(release, zookeeper, tmp_path):
+    code = Installations(tmp_path, release)
+    with LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=code.programs) as cluster:
+        *upgraded, last = code
+        for broker_id in upgraded:
+            code.restart(cluster, broker_id, ROOT)
+        with Admin(cluster.addresses) as admin:
+            admin.create_topic("t", partitions=1)
+            admin.reset_group("g", "t", "earliest", create=True)
+            with pytest.raises(RinglogError, match=r"cannot (enforce|give a group) a rate"):
+                admin.alter_group("g", rate="5/s")
+            code.restart(cluster, last, ROOT)
+            settings = {"group_id": "h", "bootstrap_servers": cluster.addresses, "rate": "5/s"}
+            with Consumer("t", **settings) as consumer:
+                assert consumer.group_settings()["rate"] == "5/s"
 
 
 def test_the_last_release_does_not_start_on_new_data(release, zookeeper, tmp_path):
@@ -328,3 +340,29 @@ def test_the_last_release_does_not_start_on_new_data(release, zookeeper, tmp_pat
         pass
     with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
         BrokerProcess(tmp_path / "alone", program=python(release, RUN_CLI)).start()
+
+
+@pytest.mark.parametrize("release", [OLDEST_BROKER], indirect=True)
+def test_the_last_release_cannot_preview_a_setting_so_the_worst_is_assumed(release, tmp_path):
+    broker = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
+    broker.start()
+    try:
+        clients.make_topic(broker.address, "t", 3)
+        with Admin(broker.address) as admin:
+            with pytest.raises(UnsupportedVersion):
+                admin.preview_alter("t", {"retention.ms": "30d"})
+            admin.alter_topic("t", {"retention.ms": "30d"})
+            admin.reset_group("g", "t", "earliest", create=True)
+            admin.alter_topic("t", {"max.message.bytes": "1MiB"})
+            admin.alter_topic("t", {"retention.ms": "20d", "retention.bytes": "1GB"})
+            admin.alter_topic("t", {"retention.ms": -1, "retention.bytes": None})
+            for change in (
+                {"retention.ms": 1},
+                {"retention.bytes": 1},
+                {"cleanup.policy": "compact"},
+            ):
+                with pytest.raises(InvalidConfig, match=r"g \(up to 3\).* cannot tell"):
+                    admin.alter_topic("t", change)
+            admin.alter_topic("t", {"retention.ms": 1}, accept_loss=True)
+    finally:
+        broker.stop()

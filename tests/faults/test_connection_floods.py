@@ -56,8 +56,8 @@ def test_groups_work_when_clients_use_all_connection_slots(tmp_path: Path) -> No
         member = stack.enter_context(
             Consumer("t", bootstrap_servers=broker.address, group_id="g", group_mode="shared")
         )
-        assert len(member.poll(30)) == 1
-        member.commit()
+        (record,) = member.poll(30)
+        member.commit([record])
         surplus = stack.enter_context(Admin(broker.address, bootstrap_timeout_ms=500))
         with pytest.raises(NoBrokerReachable):
             surplus.list_topics()

@@ -29,7 +29,7 @@ def fill(broker: CliBroker, topic: str) -> None:
         client.produce(topic, encode_batch([bytes(REPLY_BYTES)], timestamps=0))
 
 
-def send_fetches(client: "zmq.Socket[bytes]", topic: str) -> None:
+def send_fetches(client: zmq.Socket[bytes], topic: str) -> None:
     """Send `REQUESTS` fetches for the topic's batch without reading any response."""
     row = m.FetchPartition(topic, b"", 0, 0, 2 * REPLY_BYTES)
     body = m.FetchRequest(0, 1, 2 * REPLY_BYTES, [row])

@@ -10,19 +10,24 @@ from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.schemas import AvroSerializer
 from ringlog.services.console import findings
 from ringlog.testing import LocalBroker
+from tests.features.kafka.members import ConsumerMember, await_coordinator, commit, offsets
+from tests.features.kafka.wire import KafkaBroker, batch
 from tests.fixtures.certificates import make_certificate
+from tests.fixtures.clients import fill
 from tests.fixtures.console import (
     MARKUP,
     blocked_partition,
     console_for,
     fail_records,
     hung_beside_idle_groups,
+    slow_call,
     tls_proxy,
 )
 from tests.fixtures.processes import running
 from tests.fixtures.replicated_cluster import make_topic, replicated_world, wait_until_in_sync
 from tests.fixtures.schema_registry import registry_for
 from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import until
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]
 
@@ -73,7 +78,7 @@ def test_user_finds_why_a_record_failed_and_redrives_it(broker, page):
         see(page, "Healthy")
         fail_records(broker.address, {b'{"order":7}': "card declined", MARKUP.encode(): MARKUP})
 
-        see(page, "could not process 2 records")  # appears without a reload
+        see(page, "has 2 pending dead letters")  # appears without a reload
         page.get_by_role("link", name="See why they failed").click()
         see(page, MARKUP)
         page.get_by_role("link", name="card declined").click()
@@ -437,3 +442,148 @@ def test_a_tail_behind_an_https_proxy_names_the_missing_right(tmp_path, page):
         page.get_by_role("link", name="Send a record").click()
         page.get_by_role("button", name="Send record").click()
         page.wait_for_url(f"{public}/topics/orders/records/0/0*")
+
+
+def click(page, name):
+    page.get_by_role("link", name=name).or_(page.get_by_role("button", name=name)).first.click()
+
+
+def log_in_at(page, address, key):
+    page.goto(address)
+    page.get_by_label("Key file").set_input_files(key)
+    click(page, "Log in")
+
+
+def test_a_reset_offers_a_pause_and_waits_for_the_running_call(broker, page, tmp_path):
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders")
+        fill(broker.address, "orders", 5)
+        with slow_call(broker.address, offset=4) as finish:
+            page.goto(f"{url}/groups/billing/reset?topic=orders&to=earliest")
+            look(page, tmp_path / "offer")
+            click(page, "Pause it first")
+            page.get_by_role("button", name="Pause").click()
+            see(page, "Pausing: one call is running")
+            finish()
+            see(page, "process 5 records again")  # appears without a reload by the user
+            click(page, "Reset to these offsets")
+            see(page, "Reset group billing")
+            assert admin.describe_group("billing").lag == 5
+
+
+def test_a_failing_group_has_steps_with_buttons(broker, page, tmp_path):
+    def handle(_record):
+        raise ConnectionRefusedError("the database is down")
+
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders")
+        fill(broker.address, "orders", 50)
+        with Consumer("orders", group_id="billing", bootstrap_servers=broker.address) as consumer:
+            worker = threading.Thread(target=consumer.run, args=(handle,))
+            worker.start()
+            try:
+                page.goto(f"{url}/groups/billing")
+                see(page, "What to do")
+                see(page, "the database is down")
+                look(page, tmp_path / "steps")
+                click(page, "Pause the group")
+                page.get_by_role("button", name="Pause").click()
+                see(page, "Group billing is paused since")
+            finally:
+                consumer.close()
+                worker.join()
+
+
+def test_a_phone_labels_the_partition_and_the_offset(broker, page):
+    with Admin(broker.address) as admin, console_for(broker.address) as url:
+        admin.create_topic("orders")
+        fill(broker.address, "orders", 1)
+        page.set_viewport_size(PHONE)
+        page.goto(f"{url}/topics/orders")
+        labels = page.locator("summary > span").evaluate_all(
+            "all => all.map(one => getComputedStyle(one, '::before').content)"
+        )
+        assert labels[:2] == ['"Partition "', '"Offset "']
+        assert not too_wide(page)
+
+
+def test_a_kafka_group_is_reset_only_without_members(tmp_path, page):
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire, console_for(broker.address) as url:
+        broker.create_topic("t")
+        await_coordinator(wire)
+        assert [wire.produce(batch()).error_code for _ in range(3)] == [0, 0, 0]
+        member = ConsumerMember(wire, "member-1")
+        member.join()
+        member.await_partitions(1)
+        assert commit(wire, 1, member=member.id, epoch=member.epoch) == 0
+        page.goto(f"{url}/groups/g")
+        see(page, "member-1")
+        page.locator("#group-actions:not(:has(a))").wait_for(state="attached")
+        member.heartbeat(member_epoch=-1)
+        click(page, "Reset offsets")  # appears without a reload
+        page.get_by_label("Move to").select_option("latest")
+        click(page, "Preview")
+        see(page, "skip 2 records")
+        click(page, "Reset to these offsets")
+        see(page, "Reset group g")
+        assert offsets(wire, "g") == {0: 3}
+
+
+def test_a_user_is_offered_what_the_rights_on_a_group_allow(tmp_path, page):
+    with (
+        SecuredBroker(tmp_path) as broker,
+        broker.admin() as admin,
+        console_for(broker.address) as url,
+    ):
+        admin.create_topic("orders")
+        for group_id in ("billing", "payroll"):
+            admin.reset_group(group_id, "orders", "earliest", create=True)
+        key = broker.add_user("anna", "read", topic="orders", group="billing")
+        log_in_at(page, f"{url}/groups", key)
+        click(page, "billing")
+        see(page, "Reset offsets")
+        assert page.locator("#group-actions a").all_inner_texts() == ["Reset offsets"]
+        page.goto(f"{url}/groups/billing/pause")
+        see(page, "You need the right to alter group billing")
+        assert page.get_by_role("button", name="Pause").is_disabled()
+        page.goto(f"{url}/groups/payroll")
+        see(page, "Not allowed")
+
+
+def test_a_login_on_the_way_to_a_download_leaves_the_form(tmp_path, page):
+    with (
+        SecuredBroker(tmp_path) as broker,
+        broker.admin() as admin,
+        console_for(broker.address) as url,
+    ):
+        admin.create_topic("orders")
+        with BatchProducer(broker.address, credentials=broker.admin_key) as producer:
+            producer.send("orders", b"x")
+        log_in_at(page, f"{url}/topics/orders/download?format=csv", broker.admin_key)
+        see(page, "Nothing has been downloaded yet")
+        with page.expect_download() as download:
+            click(page, "Download CSV")
+        assert download.value.suggested_filename == "orders.csv"
+
+
+def test_a_topic_with_an_unavailable_partition_has_no_false_count(tmp_path, page):
+    with (
+        replicated_world(tmp_path) as world,
+        console_for(world.cluster.addresses[0], timeout_ms=2000) as url,
+        Admin(world.cluster.addresses[0]) as admin,
+    ):
+        admin.create_topic("orders", 12, replication_factor=1)
+        admin.reset_group("billing", "orders", "earliest", create=True)
+        world.cluster.kill_broker(3)
+        until(lambda: any(row.error for row in admin.describe_topic("orders").partitions))
+        page.goto(f"{url}/topics/orders")
+        see(page, "These partitions are unavailable and were not read")
+        assert page.locator(".stat b").first.inner_text().strip() == "?"
+        page.goto(f"{url}/topics/orders/settings")
+        page.locator("input[name='retention.ms']").fill("1h")
+        click(page, "Save settings")
+        see(page, "may delete records that cannot be counted")
+        assert "retention.ms" not in admin.describe_topic("orders").overrides
+        page.goto(f"{url}/topics/orders/delete")
+        see(page, "an unknown number of records in")
+        assert "would lose 0" not in page.locator("main").inner_text()

@@ -1,6 +1,8 @@
 """pyright and actionlint accept what the repository offers. Run with `tools/test peers`."""
 
+import json
 import shutil
+import sys
 
 import pytest
 
@@ -15,8 +17,9 @@ def test_pyright_resolves_an_editable_install_from_another_project(tmp_path):
     project = tmp_path / "project"
     project.mkdir()
     (project / "app.py").write_text("from ringlog.client import Consumer\nreveal_type(Consumer)\n")
-    pyright = ("npx", "--yes", "pyright@1.1.414", "--warnings", "--pythonpath", python)
-    assert '"Consumer" is "type[Consumer' in run(*pyright, "app.py", cwd=project)
+    pyright = (sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", python)
+    (finding,) = json.loads(run(*pyright, "app.py", cwd=project))["generalDiagnostics"]
+    assert '"Consumer" is "type[Consumer' in finding["message"]
 
 
 def test_actionlint_accepts_the_workflows(tmp_path):

@@ -81,7 +81,7 @@ def test_json_jobs_compare_kafka_with_both_codecs(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     jobs = json.loads(done.stdout)["json_jobs"]
-    assert list(jobs) == ["ingest", "group", "replay"]
+    assert list(jobs) == ["ingest", "group", "batches", "replay"]
     for job in jobs.values():
         assert [side["name"] for side in job["sides"]][-2:] == ["Kafka, json", "Kafka, msgspec"]
 

@@ -77,7 +77,7 @@ def test_state_is_recovered_from_a_compacted_changelog(tmp_path, monkeypatch):
 
         # The job's last action was a deletion. Its tombstone expires, but must stay: Quix Streams
         # recovers until its position is the end offset, and an empty batch does not move it.
-        admin.alter_topic(changelog, {"delete.retention.ms": 0})
+        admin.alter_topic(changelog, {"delete.retention.ms": 0}, accept_loss=True)
         until(lambda: admin.compact_topic(changelog) and len(stored()) < len(names))
         last = {record.partition: record for record in stored()}
         assert None in [record.value for record in last.values()]

@@ -95,7 +95,7 @@ def test_the_guide_loads_every_good_row_through_a_restart(tmp_path, broker, post
             producer.send(
                 "orders", {"id": number, "total": -1 if number in bad else 5}, str(number)
             )
-    guide = (ROOT / "docs/guides/groups.md").read_text()
+    guide = (ROOT / "docs/guides/scaling.md").read_text()
     program = re.search(r"# load_orders\.py\n(.*?)```", guide, re.DOTALL)[1]
     variables = os.environ | {"DATABASE_URL": url, "RINGLOG_BOOTSTRAP_SERVERS": broker.address}
     log = tmp_path / "log"
@@ -104,7 +104,7 @@ def test_the_guide_loads_every_good_row_through_a_restart(tmp_path, broker, post
     try:
         until(lambda: query("SELECT id FROM orders LIMIT 1"))
         postgres.stop()
-        until(lambda: "has paused" in log.read_text())
+        until(lambda: "has slowed down" in log.read_text())
         postgres.start()
         assert process.wait(600) == 0
     finally:

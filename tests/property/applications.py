@@ -187,9 +187,10 @@ class Application:
         await self._process_records(records, acks=True)
 
     async def commits(self) -> None:
-        """Poll once, and ack all records that did not fail with one `commit()`."""
-        await self._process_records(await self._poll(), acks=False)
-        await self.consumer.commit()
+        """Poll once, and ack all records that did not fail with one `commit`."""
+        records = await self._poll()
+        await self._process_records(records, acks=False)
+        await self.consumer.commit(records)
 
     async def commits_offsets(self) -> None:
         """Commit the offset after each partition's last record, as in Kafka. No record may fail."""

@@ -27,6 +27,17 @@ def position_of(record: Record) -> RecordPosition:
     return record.partition, record.offset
 
 
+def group_of(bench) -> Group | None:
+    coordinator = bench.core._groups._shards.coordinators().get(coordinator_partition(GROUP))
+    is_there = isinstance(coordinator, GroupCoordinator)
+    return coordinator.context.groups.get(GROUP) if is_there else None
+
+
+def ledgers_of(bench) -> list[Ledger]:
+    group = group_of(bench)
+    return [] if group is None else list(group.ledgers.values())
+
+
 class DeliveryChecker:
     """Produces the test's records, and tracks and checks the outcome of each."""
 
@@ -94,15 +105,11 @@ class DeliveryChecker:
 
     def group(self) -> Group | None:
         """Return the coordinator's state of the group, or None if it is not loaded."""
-        host = self.loop.bench.core._groups._shards
-        coordinator = host.coordinators().get(coordinator_partition(GROUP))
-        is_there = isinstance(coordinator, GroupCoordinator)
-        return coordinator.context.groups.get(GROUP) if is_there else None
+        return group_of(self.loop.bench)
 
     def ledgers(self) -> list[Ledger]:
         """Return the group's ledgers, one per partition."""
-        group = self.group()
-        return [] if group is None else list(group.ledgers.values())
+        return ledgers_of(self.loop.bench)
 
     def check_ledgers(self) -> None:
         """Assert that only finished records are acked or committed."""

@@ -95,7 +95,7 @@ class Log:
         self.values += [record.value or b"" for record in decode_records(payload)]
         return base, len(self.values)
 
-    def first(self, count: int) -> "Log":
+    def first(self, count: int) -> Log:
         """Return a new log with only the first `count` batches."""
         return Log(self.payloads[:count])
 

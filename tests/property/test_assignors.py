@@ -3,7 +3,6 @@
 import itertools
 import random
 from collections.abc import Mapping
-from typing import TypeVar
 
 import pytest
 from hypothesis import given
@@ -21,8 +20,6 @@ from ringlog.broker.groups.state.assignors import (
     sticky,
 )
 
-K = TypeVar("K")
-V = TypeVar("V")
 NAMES = ("orders", "payments", "users")
 World = tuple[Subscriptions, Topics, Mapping[PartitionKey, str]]
 MEMBERS = tuple("abcdef")
@@ -111,7 +108,7 @@ def test_every_subscribed_partition_is_assigned_to_a_subscriber(
 
 @pytest.mark.parametrize("assignor", ASSIGNORS)
 @given(world=worlds(members=6, partitions=20), shuffle=st.randoms(use_true_random=False))
-def test_assignment_does_not_depend_on_dict_order(
+def test_assignment_does_not_depend_on_dict_order[V, K](
     assignor: str, world: World, shuffle: random.Random
 ) -> None:
     def mixed(mapping: Mapping[K, V]) -> dict[K, V]:

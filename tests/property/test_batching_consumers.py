@@ -105,12 +105,12 @@ class Group:
 
 async def collect(consumer: AsyncConsumer, count: int, *, iterates: bool) -> list[Record]:
     """Return the next `count` records, waiting as long as necessary."""
+    if iterates:
+        records = aiter(consumer)
+        return [await anext(records) for _ in range(count)]
     found: list[Record] = []
     while len(found) < count:
-        if iterates:
-            found.append(await anext(aiter(consumer)))
-        else:
-            found += await consumer.poll(0.3, count - len(found))
+        found += await consumer.poll(0.3, count - len(found))
     return found
 
 
@@ -141,7 +141,7 @@ def test_batching_consumer_progresses_after_crashes_without_dead_letters(
             if next(writes) in fatal:
                 raise Died
             written.update(map(position_of, records))
-            await consumer.commit()
+            await consumer.commit(records)
 
     group.run(work, members, until=300)
     assert (group.deaths, group.parked()) == (len(fatal), 0)
@@ -176,9 +176,11 @@ def test_poison_record_of_a_strictly_batching_consumer_is_eventually_dead_letter
 
     async def work(consumer: AsyncConsumer) -> None:
         await group.await_expired_sessions()  # otherwise it reads all other records first
-        while (0, 1) not in map(position_of, await collect(consumer, 10, iterates=False)):
-            await consumer.commit()
-        raise Died
+        while True:
+            records = await collect(consumer, 10, iterates=False)
+            if (0, 1) in map(position_of, records):
+                raise Died
+            await consumer.commit(records)
 
     group.run(work, 1, until=250)
     assert 1 <= group.parked() < 10
@@ -196,7 +198,7 @@ def test_consumer_that_acks_on_an_empty_poll_dead_letters_only_the_poison_record
             if len(records) >= 25 or not new:
                 if (1, 17) in map(position_of, records):
                     raise Died
-                await consumer.commit()
+                await consumer.commit(records)
                 records.clear()
 
     group.run(work, 1, until=40 * PARTITIONS)
@@ -219,7 +221,7 @@ def test_isolation_does_not_deadlock_a_consumer_without_ack_timeouts(mode, itera
             assert len(set(map(position_of, records))) == 10
             if group.deaths < 3:
                 raise Died
-            await consumer.commit()
+            await consumer.commit(records)
 
     group.run(work, 1, until=250)
     assert (group.deaths, group.parked()) == (3, 0)

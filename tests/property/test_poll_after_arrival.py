@@ -70,13 +70,13 @@ def test_the_wait_does_not_count_towards_the_ack_timeout(monkeypatch):
 
 
 @pytest.mark.parametrize("most", [0, 1, 3])
-def test_commit_after_a_cancelled_poll_acks_only_what_later_polls_returned(most):
+def test_later_polls_return_the_records_of_a_cancelled_poll(most):
     with after_arrival() as (application, poll):
         consumer, host = application.consumer, application.host
         poll.close()
         if most:
             application._advance(consumer._do_poll(0, most))
-        consumer._group._ack_for_commit()
+        consumer.ack(application.held)
         host.run(TICK_MS)
         host.run(TICK_MS)
         assert host.coordinator.ledger(0).committed == 2 + most

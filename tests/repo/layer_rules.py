@@ -36,8 +36,8 @@ PACKAGE_ORDER = {
     "storage": ("fs", "records", "state", "segments", "journal", "log", "compaction", "integrity"),
     "registry": ("placement", "zookeeper"),
     "client": (
-        *("protocol", "runtime", "frameworks", "values", "tables", "network", "fetch", "group"),
-        *("consumer", "producer", "outputs", "admin", "jobs", "aio"),
+        *("protocol", "runtime", "frameworks", "values", "tables", "network", "hooks", "fetch"),
+        *("group", "consumer", "producer", "outputs", "admin", "jobs", "aio"),
     ),
     "broker": (
         *("config", "runtime", "security", "network", "peers", "replicas"),
@@ -204,7 +204,9 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "_thread queue threading time",
         "locks and waits that are safe in signal handlers",
     ),
-    "client/runtime/missed_signals.py": (
+    "client/hooks/pool_sigterm.py": ("ctypes signal threading", "handles a signal for a time"),
+    "client/hooks/uvicorn_signal.py": ("signal", "delivers before uvicorn's last signal"),
+    "client/hooks/missed_signals.py": (
         "signal socket threading",
         "a thread that learns of each signal",
     ),
@@ -289,9 +291,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/consumer/handlers/call_ends.py": ("asyncio concurrent", "waits for a returned future"),
     "client/group/acks/held_acks.py": ("threading", "workers and producers' threads share it"),
     "client/outputs/writer.py": ("threading", "commits on its own thread"),
-    "client/runtime/handler_sends.py": ("asyncio threading", "a call waits for its deliveries"),
-    "client/runtime/handler_threads.py": ("threading", "notes who starts each thread"),
-    "client/runtime/stray_sends.py": ("threading", "no thread may wait for its own event loop"),
+    "client/runtime/handler_sends.py": ("asyncio threading time", "a call waits for its sends"),
+    "client/runtime/stray_sends.py": ("threading", "notes which thread has sent"),
     "client/network/parent_reports.py": ("*", "a random secret names the report's file"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/systemd.py": ("socket", "notifies the service manager"),

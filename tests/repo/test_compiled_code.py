@@ -42,9 +42,9 @@ def test_functions_use_only_declared_constants(path):
     """Each use of a Python constant is a dictionary lookup."""
     tree = parsed(path)
     declared = {
-        node.targets[0].id
+        (node.targets[0] if isinstance(node, ast.Assign) else node.target).id
         for node in tree.body
-        if isinstance(node, ast.Assign) and ast.unparse(node.value).startswith("cython.declare(")
+        if isinstance(node, ast.Assign | ast.AnnAssign) and "= cython.declare(" in ast.unparse(node)
     }
     assert_none(
         [

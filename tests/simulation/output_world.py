@@ -18,7 +18,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from ringlog.client import AsyncBatchProducer, AsyncConsumer
+from ringlog.client import AsyncBatchProducer, AsyncConsumer, Output, TooManyDeadLetters
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.groups import GROUP_PARTITIONS
@@ -169,8 +169,8 @@ class World:
         for module in (WRITER, "ringlog.client.aio.producer"):
             patch.setattr(f"{module}.new_rng", lambda: random.Random(self.rng.random()))
         if self.retries_in_place:
-            patch.setattr("ringlog.client.group.failures.delays.FUTILE_RECORDS", 1)
-            patch.setattr("ringlog.client.group.failures.delays.DEFAULT_BACKOFF_MS", BACKOFF_MS)
+            patch.setattr("ringlog.client.group.failures.hurrying.FUTILE_RECORDS", 1)
+            patch.setattr("ringlog.client.group.failures.hurrying.DEFAULT_BACKOFF_MS", BACKOFF_MS)
         producer = partial(_Producer, self)
         producer.send = _Producer.send
         patch.setattr(f"{WRITER}.BatchProducer", producer)
@@ -187,7 +187,8 @@ class World:
             await asyncio.sleep(self.rng.uniform(0, 3))
             self._send(range(burst * BURST_RECORDS, (burst + 1) * BURST_RECORDS))
         self.is_troubled = False
-        await self._work(self._new_process(), until_end=True)
+        with contextlib.suppress(TooManyDeadLetters):  # its share may be only bad records
+            await self._work(self._new_process(), until_end=True)
         for task in (watcher, *supervisors):
             task.cancel()
         await asyncio.wait([watcher, *supervisors, *(one.ended for one in self._threads)])
@@ -254,10 +255,11 @@ class World:
 
     @staticmethod
     def _outputs(record, kind):
-        yield record.value + b" first"
+        yield Output(record.value + b" first", key=record.key)
         if kind == "raises" or (kind == "raises once" and record.attempt == 1):
             raise ValueError(kind)
-        yield bytes(3_000) if kind == "too large" else record.value + b" second"
+        second = bytes(3_000) if kind == "too large" else record.value + b" second"
+        yield Output(second, key=record.key)
 
     def maybe_interrupt(self, process):
         if not self.is_troubled or process.is_dead:

@@ -12,7 +12,7 @@ from ringlog.client.protocol.struct import Message
 CHANGED_IN_PLACE = {
     "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "JournalScan", "Member",
     "PartitionReport", "RecoveryReport", "RunningRecord", "Session", "TimedCall",
-    "AsyncScheduledDelivery", "ScheduledDelivery", "Call", "Hold",
+    "AsyncScheduledDelivery", "ScheduledDelivery", "Call", "Hold", "Row", "FailingRecord",
     "Batch", "NativeProduce", "ProduceCall", "RunState", "Task", "WaitingAcquire", "Writer",
     "ModelBytesType", "ModelType",  # like msgspec's own, which a recursive type completes later
 }  # fmt: skip

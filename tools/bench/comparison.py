@@ -11,7 +11,7 @@ wall-clock time to other load on the machine.
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -20,7 +20,6 @@ from ringlog.tools.bench.stats import Spread, ratios, spread
 from ringlog.tools.frozen_heap import frozen_heap
 
 _log = logging.getLogger(__name__)
-T = TypeVar("T")
 
 
 def _all_cpu_s() -> float:
@@ -63,7 +62,7 @@ class Comparison(msgspec.Struct):
     """Notable settings of the compared programs, by side name."""
 
 
-def in_turns(
+def in_turns[T](
     what: str, sides: Sequence[T], runs: int, *, warm_up: bool = True
 ) -> Iterator[tuple[bool, T]]:
     """Yield each side once per round, with a flag that is False during the warm-up round.

@@ -89,7 +89,7 @@ def watching(name: str, wait: Callable[[threading.Event], ProcessFailed | None])
         raise failures[0]
 
 
-def _failure(name: str, how: "os.waitid_result", log: Path) -> ProcessFailed:
+def _failure(name: str, how: os.waitid_result, log: Path) -> ProcessFailed:
     """Build the error. It quotes the last log line, because the log is deleted after the run."""
     if how.si_code == os.CLD_EXITED:
         end = f"exited with code {how.si_status}"

@@ -1,39 +1,55 @@
 """What `ringlog topic alter` would change and delete."""
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 
-from msgspec.structs import replace
-
-from ringlog.broker.config.topic import check_alteration, check_min_insync, normalize
-from ringlog.client.errors import InvalidReplicationFactor, InvalidRequest, UnknownTopic
+from ringlog.client import Admin
+from ringlog.client.errors import (
+    InvalidReplicationFactor,
+    InvalidRequest,
+    RinglogError,
+    UnknownTopic,
+)
 from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.client.protocol.mirror import IMPORT_SOURCE, SITE_TOPIC
-from ringlog.client.topic_info import TopicInfo
+from ringlog.client.protocol.mirror import SITE_TOPIC
+from ringlog.client.runtime.units import with_unit
+from ringlog.client.topic_info import AlterPreview, TopicInfo
 from ringlog.registry.history import is_tiered
 from ringlog.tools.cli.counts import records_in
-from ringlog.tools.cli.dry_runs import BOUND_NOTE, DryRun, Note, check_not_internal
-from ringlog.tools.cli.output import counted
-from ringlog.tools.cli.records.retention_change import (
-    first_unexpired,
-    latest_cuts,
-    lowered_limits,
-    size_note,
-)
-from ringlog.tools.cli.terminal.settings import with_unit
+from ringlog.tools.cli.dry_runs import DryRun, Note
+from ringlog.tools.cli.output import counted, say
 
-_COMPACTION_DELAYS = (
-    *("min.compaction.lag.ms", "max.compaction.lag.ms"),
-    *("min.cleanable.dirty.ratio", "delete.retention.ms"),
-    *("segment.ms", "segment.bytes"),  # only closed segments are compacted
+BOUND_NOTE = Note(
+    "the counts are upper bounds: retention deletes whole segments, backfilled records are deleted "
+    "later, and a size limit or compaction counts all records of a partition"
 )
+
+
+def alter_and_estimate(
+    admin: Admin, name: str, changes: Mapping[str, str | None], *, accept_loss: bool
+) -> None:
+    """Change a topic's settings, and say what that deletes. The estimate never fails the change."""
+    notice: list[str] = []
+    with suppress(RinglogError):  # the change reports an invalid setting or a missing right
+        preview = admin.preview_alter(name, changes)
+        if preview.rules and (total := records_in(admin.describe_topic(name))):
+            notice = _notice(preview, total)
+    admin.alter_topic(name, changes, accept_loss=accept_loss)
+    say(f"altered {name}")
+    for line in notice:
+        say(line)
+
+
+def _notice(preview: AlterPreview, total: int) -> list[str]:
+    text = f"the change will delete up to about {preview.records:,} of {counted(total, 'record')}"
+    text += f" ({preview.size_bytes / 1e6:,.1f} MB)"
+    if preview.records and is_tiered(preview.config):
+        text += ", also from the object store; to free only the disks, lower local.retention.*"
+    return [text, BOUND_NOTE] if preview.records else [text]
 
 
 class Alteration:
-    """A change of one topic, checked by the rules that a broker of this version applies.
-
-    The protocol has no request that only validates. Limits that depend on a broker's own settings
-    are therefore checked only by the real change.
-    """
+    """A change of one topic's settings or replication factor."""
 
     def __init__(
         self,
@@ -47,7 +63,7 @@ class Alteration:
         self._dry_run = dry_run
         self._changes = changes
         self._before = dry_run.admin.describe_topic(name)
-        self._after = _altered(self._before, changes)
+        self._preview = dry_run.admin.preview_alter(name, changes) if changes else None
         self._factor = factor or self._before.replication_factor
         if self._factor < self._before.replication_factor and not allow_fewer:
             raise InvalidRequest(
@@ -61,75 +77,34 @@ class Alteration:
     def deletes(self) -> bool:
         """Whether records or replicas can be deleted that the present settings keep."""
         is_fewer = self._factor < self._before.replication_factor
-        return bool(self._limits() or self._starts("compact") or self._ends_tiering() or is_fewer)
+        return bool(self._preview and self._preview.rules) or is_fewer
 
     def lines(self) -> Iterator[str]:
         """Describe the change."""
-        before = self._before
+        before, preview = self._before, self._preview
+        after = preview.config if preview else before.config
         yield self._dry_run.cluster()
         for name in self._changes:
             old = with_unit(name, before.config.get(name, "its default"))
-            new = with_unit(name, self._after.config.get(name, "its default"))
+            new = with_unit(name, after.get(name, "its default"))
             if old == new:
                 yield f"{name} of {before.name} would stay {old}"
             else:
                 yield f"would change {name} of {before.name} from {old} to {new}"
         if self._factor != before.replication_factor:
             yield _factor_change(before, self._factor)
-        has_cuts = self._limits() or self._ends_tiering()
-        if self._starts("compact"):
-            yield "compaction would delete all but the newest record of each key"
-            yield from self._losses() if has_cuts else map(Note, self._losses())
-        elif self._compacts_more():
-            sooner = "compaction would delete replaced records or tombstones sooner"
-            yield Note(sooner) if has_cuts else sooner
-            yield from self._losses()
-        else:
-            yield from self._losses() if has_cuts else ["no record would be deleted"]
-
-    def _losses(self) -> Iterator[str]:
-        """Give upper bounds, and say why the real loss can be smaller."""
-        before, limits = self._before, self._limits()
-        by_age = first_unexpired(before, limits, self._dry_run.servers)
-        cuts = latest_cuts(before, limits, by_age)
-        for row in before.partitions:
-            if self._compacts_more():  # any record may be replaced
-                cuts[row.partition] = row.high_watermark + row.held_back
-            elif self._ends_tiering():
-                cuts[row.partition] = max(cuts[row.partition], row.local_start or 0)
-        count = sum(row.records_before(cuts[row.partition]) for row in before.partitions)
-        yield f"would delete up to about {count} of {counted(records_in(before) or 0, 'record')}"
-        if note := size_note(before, limits):
-            yield Note(note)
-        if any(by_age[row.partition] > row.log_start for row in before.partitions):
-            age = with_unit("retention.ms", limits["retention.ms"])
-            yield Note(
-                "records are counted by their timestamps, but a segment also stays until its last "
-                f"append is {age} old, so backfilled records are deleted later"
-            )
-        yield from self._dry_run.consequences(before, cuts)
+        if not (preview and preview.rules):
+            yield "no record would be deleted"
+            return
+        yield from map(Note, preview.rules)
+        total = counted(records_in(before) or 0, "record")
+        yield f"would delete up to about {preview.records} of {total}"
+        yield from self._dry_run.consequences(before, preview.cuts, preview.losses)
+        if preview.size_bytes:
+            yield Note(f"retention would delete about the oldest {preview.size_bytes:,} bytes")
+        if any(preview.losses.values()):
+            yield Note("the change needs --accept-loss")
         yield BOUND_NOTE
-
-    def _compacts_more(self) -> bool:
-        old, new = self._before.config, self._after.config
-        is_sooner = any(float(new[k]) < float(old[k]) for k in _COMPACTION_DELAYS if k in old)
-        is_sooner |= bool(self._limits())  # a lower retention closes the active segment sooner
-        if old.get(IMPORT_SOURCE) and not new.get(IMPORT_SOURCE):  # an import pauses the size limit
-            is_sooner |= "retention.bytes" in lowered_limits({}, new)
-        return self._starts("compact") or ("compact" in new["cleanup.policy"] and is_sooner)
-
-    def _limits(self) -> dict[str, int]:
-        # A topic that was only compacted has had no limits so far, whatever its settings said.
-        return lowered_limits(
-            {} if self._starts("delete") else self._before.config, self._after.config
-        )
-
-    def _starts(self, policy: str) -> bool:
-        old = self._before.config.get("cleanup.policy", "delete")
-        return policy not in old and policy in self._after.config["cleanup.policy"]
-
-    def _ends_tiering(self) -> bool:
-        return is_tiered(self._before.config) and not is_tiered(self._after.config)
 
 
 def raise_all(dry_run: DryRun, factor: int) -> Iterator[str]:
@@ -147,17 +122,6 @@ def raise_all(dry_run: DryRun, factor: int) -> Iterator[str]:
     yield dry_run.cluster()
     yield from lines or [f"every topic that you may see has at least {counted(factor, 'replica')}"]
     yield "no record would be deleted"
-
-
-def _altered(topic: TopicInfo, changes: Mapping[str, str | None]) -> TopicInfo:
-    if changes:
-        check_not_internal(topic.name)
-    current = {name: topic.config[name] for name in topic.overrides}
-    factor = topic.replication_factor
-    values = check_alteration(current, normalize(changes), replication_factor=factor).values
-    if "min.insync.replicas" in changes:
-        check_min_insync(values, factor)
-    return replace(topic, config=values)
 
 
 def _check_brokers(dry_run: DryRun, factor: int) -> None:

@@ -5,7 +5,6 @@ terminal has one too.
 """
 
 from collections.abc import Callable, Iterable
-from typing import ParamSpec, TypeVar
 
 import click
 
@@ -13,13 +12,10 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import named_context
 from ringlog.tools.cli.output import is_confirmed, say, say_paragraph
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 _YES = "ringlog.yes"
 
 
-def yes_option(command: Callable[P, R]) -> Callable[P, R]:
+def yes_option[**P, R](command: Callable[P, R]) -> Callable[P, R]:
     """Add `--yes` to a command that asks only through `confirm`."""
 
     def store(context: click.Context, _option: click.Parameter, yes: object) -> None:

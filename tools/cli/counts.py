@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing, contextmanager, suppress
-from typing import TypeVar
 
 from ringlog.client import Admin, RinglogError
 from ringlog.client.network.io_thread import Client
@@ -14,8 +13,6 @@ from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.copies.backup_requests import client_config
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
 from ringlog.tools.cli.output import without_warnings
-
-T = TypeVar("T")
 
 TIMEOUT_MS = 5_000
 """For one request."""
@@ -31,7 +28,7 @@ def impatient_admin(servers: str | None) -> Iterator[Admin]:
         yield admin
 
 
-def ask_each(ask: Callable[[str], T], names: Sequence[str]) -> dict[str, T]:
+def ask_each[T](ask: Callable[[str], T], names: Sequence[str]) -> dict[str, T]:
     """Return the answer for each name, except those that fail or do not come in time."""
     pool = ThreadPoolExecutor(_THREADS)
     try:

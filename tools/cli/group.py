@@ -3,7 +3,7 @@
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
 
@@ -13,12 +13,13 @@ from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
-from ringlog.client import Admin, NotAuthorized
+from ringlog.client import Admin
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress, ResetPreview
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of, unambiguous_time
+from ringlog.services.console.findings import has_failing_calls
 from ringlog.services.console.lag_text import catch_up_text, records_text, seconds_text
 from ringlog.storage.shell import shell_command
 from ringlog.storage.suggestions import for_named_cluster
@@ -59,6 +60,9 @@ _OPTIONAL_COLUMNS = (
     "rewound",
 )
 """Columns that are shown only if a value is non-zero, so that the usual table fits 80 columns."""
+
+_IN_TERMINAL = {"parking": "dead-lettering", "parked": "dead-lettered"}
+"""A pipe keeps the names of the fields, because scripts read it."""
 
 _MEMBER_ID_CHARS = 8
 """Number of leading characters of a member ID that are shown."""
@@ -133,15 +137,15 @@ def describe(
     - `waiting`: acked ranges and retries after an older unacked record.
     - `retrying`: records waiting for another attempt.
     - `suspects`: records that may have crashed a consumer, and are tried alone.
-    - `parking`: records being copied to the dead-letter topic.
-    - `parked`: total records dead-lettered.
+    - `dead-lettering`: records being dead-lettered (`parking` in a pipe).
+    - `dead-lettered`: all dead letters so far (`parked` in a pipe).
     - `rejected`: records dropped because dead-lettering is off.
     - `lost`: records deleted by retention before they were processed.
     - `rewound`: processed records that the log later lost. The group went
       back to read the new records at those offsets.
 
-    `ok` means that the group is not blocked, even if records fail or time out; those appear under
-    `retrying` and then `parked`. With --watch, --json prints one line per refresh.
+    `ok` means that the group is not blocked, even if some records fail. With --watch, --json prints
+    one line per refresh.
     """  # noqa: D301  click needs the \b marker
     with open_admin(bootstrap_servers) as admin:
         if watch is not None:
@@ -154,14 +158,16 @@ def describe(
     _print_progress(found)
     if found.members:
         without = "shared" if found.settings.get("group_mode") == "shared" else "none"
+        has_release = any(row.release for row in found.members)
         print_table(
-            ("member", "client", "partitions", "last heartbeat"),
+            ("member", "client", "partitions", "last heartbeat", *["release"] * has_release),
             [
                 (
                     row.member_id[:_MEMBER_ID_CHARS],
                     row.client_id,
                     " ".join(map(str, row.partitions)) or without,
                     f"{row.idle_ms / 1000:.1f} s ago",
+                    *[row.release or "-"] * has_release,
                 )
                 for row in found.members
             ],
@@ -193,17 +199,10 @@ def pause(group_id: str, reason: str, bootstrap_servers: str | None) -> None:
     """Stop all deliveries to GROUP_ID, and wait for its running calls.
 
     The members keep running, and the group can be reset without stopping them.
-    On an upgraded cluster, the first pause rules out a rollback to 0.12.0.
 
     Example: ringlog group pause billing --reason "wrong prices"
     """
     with open_admin(bootstrap_servers) as admin:
-        with suppress(NotAuthorized):  # a pause needs no right on the cluster
-            if admin.cluster_status().feature_level < 13:
-                say_paragraph(
-                    "a pause raises the feature level to 13, so the brokers can then no longer be "
-                    "rolled back to 0.12.0"
-                )
         found = admin.pause_group(group_id, reason=reason)
     say_verbatim(f"{group_id} is quiet, and {found}")
 
@@ -214,16 +213,16 @@ def pause(group_id: str, reason: str, bootstrap_servers: str | None) -> None:
 def resume(group_id: str, bootstrap_servers: str | None) -> None:
     """End the pause of GROUP_ID.
 
-    A member's own pause after failures expires too, so that some of the failing records use up
-    their attempts and become dead letters. Each repeat lets twice as many through.
+    Records that wait after failures may then use their attempts, and so become dead letters. While
+    nothing succeeds, each repeat allows a further batch of dead letters.
     """
     with open_admin(bootstrap_servers) as admin:
         before = admin.describe_group(group_id)
         admin.resume_group(group_id)
-    waiting = sum(one.is_paused for one in before.members)
-    say(f"resumed {group_id}" if before.pause or waiting else f"{group_id} was not paused")
-    if waiting:
-        say(f"the pause after failures has expired in {counted(waiting, 'member')}")
+    is_failing = has_failing_calls(before)
+    say(f"resumed {group_id}" if before.pause or is_failing else f"{group_id} was not paused")
+    if is_failing:
+        say("records that wait after failures may now use their attempts")
 
 
 @command.command()
@@ -250,9 +249,14 @@ def resume(group_id: str, bootstrap_servers: str | None) -> None:
     default=True,
     help="With a time: whether to fail if later records have been deleted. Default: fail.",
 )
+@click.option(
+    "--allow-repeats",
+    is_flag=True,
+    help="Go back even to outputs that a rewound stage has sent again since.",
+)
 @yes_option
 @bootstrap_option
-def reset(
+def reset(  # noqa: PLR0913 one for each option
     group_id: str,
     topic: str,
     place: str | None,
@@ -263,6 +267,7 @@ def reset(
     dry_run: bool,
     create: bool,
     require_complete: bool,
+    allow_repeats: bool,
 ) -> None:
     """Reset the offsets of GROUP_ID for TOPIC.
 
@@ -274,9 +279,19 @@ def reset(
     """
     target = _target(topic, place, offsets)
     with open_admin(bootstrap_servers) as admin:
-        preview = admin.preview_reset(
-            group_id, topic, target, create=create, require_complete=require_complete
+        options = {"create": create, "allow_repeats": allow_repeats}
+        count = partial(
+            admin.preview_reset,
+            group_id,
+            topic,
+            target,
+            require_complete=require_complete,
+            **options,
         )
+        preview = count(wait=False)
+        if preview.busy and not force:
+            say_verbatim(f"waiting until {group_id} is quiet: {preview.busy}")
+            preview = count()
         rows = [
             (one.partition, "-" if one.committed < 0 else one.committed, one.offset)
             for one in preview.partitions
@@ -285,10 +300,7 @@ def reset(
             print_table(("partition", "current offset", "new offset"), rows)
             for line in _effects(group_id, preview, "would"):
                 say_paragraph(line)
-            is_busy = not force and any(
-                one.group_id == group_id and one.members and not one.pause
-                for one in admin.list_groups()
-            )
+            is_busy = not force and _is_running(admin, group_id)
             advice = "; pause the group or stop its members first, or add --force"
             say(f"nothing was changed{advice if is_busy else ''}")
             return
@@ -298,7 +310,7 @@ def reset(
             cluster = DryRun(admin, bootstrap_servers).cluster()
             confirm(f"Reset group {group_id}?", lambda: [cluster, *lines])
         # Apply the offsets that were shown, although `latest` moves on during the question.
-        admin.reset_group(group_id, topic, preview.offsets, force=force, create=create)
+        admin.reset_group(group_id, topic, preview.offsets, force=force, **options)
     print_table(("partition", "old offset", "new offset"), rows)
     for line in _effects(group_id, preview, "will"):
         say_paragraph(line)
@@ -318,7 +330,7 @@ def reset(
 def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) -> None:
     """Change the settings of GROUP_ID.
 
-    `dead_letter_topic=off` (or `none`) disables dead-lettering.
+    `dead_letter_topic=off` (or `none`) disables dead-lettering, and `rate=off` ends a rate.
 
     Example: ringlog group alter billing --config max_attempts=10
     """
@@ -432,6 +444,8 @@ def _progress(found: GroupInfo) -> tuple[list[str], list[list[object]]]:
         for row, numbers in zip(found.partitions, rare, strict=True)
     ]
     columns = [*_COLUMNS, *(_OPTIONAL_COLUMNS[place] for place in shown)]
+    if sys.stdout.isatty():
+        columns = [_IN_TERMINAL.get(name, name) for name in columns]
     if found.lag:
         columns.append("oldest")
         for cells, row in zip(rows, found.partitions, strict=True):
@@ -468,10 +482,17 @@ def _problems(found: GroupInfo) -> list[str]:
         if row.trouble
     ]
     problems = rows or ([f"{found.why} ({found.hint})"] if found.why else [])
+    if found.busy:
+        problems.append(f"the pause is not complete: {found.busy}")
     for topic in found.unread_topics:
         forget = shell_command("ringlog group delete", found.group_id, topic=topic)
         problems.append(f"no member reads {topic} (if the group is done with it, run {forget})")
     return problems
+
+
+def _is_running(admin: Admin, group_id: str) -> bool:
+    groups = admin.list_groups()
+    return any(one.group_id == group_id and one.members and not one.pause for one in groups)
 
 
 def _effects(group_id: str, preview: ResetPreview, verb: str) -> Iterator[str]:

@@ -4,15 +4,13 @@ import logging
 import ssl
 import time
 from collections.abc import Callable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 
 from ringlog.broker.config.endpoint import Endpoint, parse_endpoint
 from ringlog.broker.config.tls import DAY_MS, expiry_times_ms, expiry_warning, server_context
 from ringlog.client.errors import InvalidArgument
-
-F = TypeVar("F", bound=Callable[..., object])
 
 
 class Listening(NamedTuple):
@@ -54,7 +52,7 @@ class Listening(NamedTuple):
             time.sleep(DAY_MS / 1000)
 
 
-def listen_options(port: int) -> Callable[[F], F]:
+def listen_options[F: Callable[..., object]](port: int) -> Callable[[F], F]:
     """Return a decorator that adds the options for the fields of `Listening`."""
     options = [
         click.option(

@@ -8,14 +8,11 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.client.errors import RinglogError
 from ringlog.tools.cli.exits import one_line
 from ringlog.tools.cli.output import say
-
-T = TypeVar("T")
 
 RETRY_S = 1.0
 ADDRESS_TIMEOUT_S = 30
@@ -26,7 +23,7 @@ RUNNING_S = 120
 """A call that fails after this long, as a following import can, has met a new outage."""
 
 
-def retry_outages(start: Callable[[], T], *outages: type[RinglogError]) -> T:
+def retry_outages[T](start: Callable[[], T], *outages: type[RinglogError]) -> T:
     """Call `start` again for a while if it raises a retriable error or one of `outages`."""
     reported = set()
     deadline_s = time.monotonic() + OUTAGE_TIMEOUT_S

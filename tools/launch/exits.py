@@ -8,7 +8,7 @@ from ringlog.client.clock import monotonic
 _POLL_S = 0.005
 
 
-def wait_for_exit(process: "subprocess.Popen[bytes]", timeout_s: float | None) -> bool:
+def wait_for_exit(process: subprocess.Popen[bytes], timeout_s: float | None) -> bool:
     """Return True once the process has exited, or False on timeout.
 
     The timeout of `Popen.wait` would never expire in a test that freezes the time.

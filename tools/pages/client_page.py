@@ -46,6 +46,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         CompactedPartition,
         topic_info.TopicInfo,
         topic_info.PartitionInfo,
+        topic_info.AlterPreview,
         cluster_info.ClusterInfo,
         cluster_info.BrokerInfo,
         cluster_info.ClusterStatus,

@@ -47,8 +47,10 @@ _EXPLAINED_AT = {
     "ringlog log verify": "recovery.md",
     "ringlog mirror promote": "mirror.md#switching-sites",
     "ringlog mirror run": "../operations/mirror.md",
+    "ringlog produce": "files.md",
     "ringlog restore": "backup.md#restoring",
     "ringlog user rotate": "../operations/access-control.md#replace-a-users-key",
+    "ringlog worker": "workers.md",
 }
 """The manual explains these commands elsewhere, so a link replaces most of their help text."""
 _CAPTIONED_EXAMPLE = re.compile(r"\n\n(?:.+\n)*.+:\n(?:\n    ringlog .+)+")

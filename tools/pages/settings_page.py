@@ -41,7 +41,7 @@ def _spelled(value: object) -> str:
     return f"`{value}`" if value != "" else "(empty)"
 
 
-def _limits_text(field: "dataclasses.Field[Any]") -> str:
+def _limits_text(field: dataclasses.Field[Any]) -> str:
     if field.metadata["limits"] is not None:
         low, high = field.metadata["limits"]
         return f"{low} to {high}"

@@ -38,7 +38,7 @@ _ALREADY_DONE: dict[type, type] = {
 class BadDisk:
     """One lasting disk fault in a quiescent cluster."""
 
-    def __init__(self, world: "ClusterWorld") -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._world = world
         self._rng = world.stream("bad disk")
         self._client = world.client("operator")

@@ -24,7 +24,7 @@ GROUP = "the group"
 class Outage:
     """One lasting fault in a quiescent cluster, under a light load."""
 
-    def __init__(self, world: "ClusterWorld") -> None:
+    def __init__(self, world: ClusterWorld) -> None:
         self._world = world
         self._rng = world.stream("outage")
         self._asked, self._done = self._count_work()

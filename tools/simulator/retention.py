@@ -128,6 +128,8 @@ class RetentionWorld(ClusterWorld):
 
     def _repeat(self, send: Callable[[], None]) -> None:
         """Send an admin request until it succeeds."""
+        # The response to an earlier request, such as the topic's creation, must not count.
+        self._until(lambda: not self.admin.waiting, BOOT_US, lambda: "an admin request hangs")
         goal = self.admin.succeeded + 1
 
         def has_succeeded() -> bool:

@@ -17,6 +17,7 @@ import msgspec
 
 from ringlog.client import Admin
 from ringlog.client.errors import RinglogError, TopicExists
+from ringlog.client.network.engine import monotonic_ms
 from ringlog.tools.history.journal import Journal
 from ringlog.tools.history.report import CheckResult, check_file
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
@@ -82,7 +83,7 @@ def run(plan: Plan, notify: Notify) -> Report:
     report = Report(history=str(path))
     with (
         _topic(plan, report) as keeps_ms,
-        Journal(path, load.topic, _now_ms, group=load.group, keeps_ms=keeps_ms) as journal,
+        Journal(path, load.topic, monotonic_ms, group=load.group, keeps_ms=keeps_ms) as journal,
     ):
         try:
             _run_phases(plan, journal, report, notify)
@@ -155,7 +156,3 @@ def _topic(plan: Plan, report: Report) -> Iterator[int]:
 def _guaranteed_retention_ms(config: Mapping[str, str]) -> int:
     """Return the guaranteed retention time, which is 0 if the topic has a size limit."""
     return int(config["retention.ms"]) if int(config["retention.bytes"]) < 0 else 0
-
-
-def _now_ms() -> int:
-    return time.monotonic_ns() // 1_000_000

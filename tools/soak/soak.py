@@ -9,7 +9,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import TypeVar
 
 from ringlog.client.errors import DeadlineExceeded, InvalidArgument, RinglogError, UnknownTopic
 from ringlog.tools.history.journal import Journal
@@ -17,8 +16,6 @@ from ringlog.tools.soak.load import Client, Load
 from ringlog.tools.soak.producer import VerifiableProducer
 from ringlog.tools.soak.read_back import Bounds, bounds_of, read_from, write_starts
 from ringlog.tools.soak.reader import VerifiableMember, VerifiableReader, group_received_all
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.2
 RETRY_S = 0.5
@@ -141,7 +138,7 @@ class Soak:
         found.write(self._journal)
         self._begins = found.ends
 
-    def _retry(self, request: Callable[[], T]) -> T:
+    def _retry[T](self, request: Callable[[], T]) -> T:
         """Call `request`, retrying after errors for up to `load.patience_s`."""
         deadline = time.monotonic() + self._load.patience_s
         pause = threading.Event()

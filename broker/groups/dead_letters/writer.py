@@ -18,7 +18,7 @@ The idea of letting the broker write dead letters comes from KIP-1191.
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ringlog.broker.groups.dead_letters.batch import MAX_BATCH_BYTES, DeadLetterBatch, DeadLetters
 from ringlog.broker.groups.state.commands import AnyLedgerCommand
@@ -57,7 +57,6 @@ RANDOM_BITS = 43
 MAX_PRODUCER_EPOCH = ONE_GROUP_EPOCH - 1
 """With the next epoch, groups would skip a batch that begins with a redriven record."""
 
-T = TypeVar("T")
 Key = tuple[str, bytes, int]
 """A group id, a topic UUID and a partition."""
 
@@ -296,7 +295,7 @@ class _Copier:
     async def _response(self, route: Route, answer: Pending[Response]) -> Response:
         return await self._wait(answer, SLOW_RESPONSE_MS, lambda: self._report(_slow_error(route)))
 
-    async def _on_worker(self, letters: DeadLetters, what: str, job: Callable[[], T]) -> T:
+    async def _on_worker[T](self, letters: DeadLetters, what: str, job: Callable[[], T]) -> T:
         result: Pending[T] = Pending()
         self._writer.workers.run(letters.topic, job, result.complete)
         try:
@@ -307,7 +306,7 @@ class _Copier:
             hint = error.hint if isinstance(error, StorageError) else ""
             raise RinglogError(f"the record cannot be {what}: {error}", hint=hint) from error
 
-    async def _wait(self, pending: Pending[T], after_ms: int, then: Callable[[], None]) -> T:
+    async def _wait[T](self, pending: Pending[T], after_ms: int, then: Callable[[], None]) -> T:
         """Wait for `pending`, and call `then` if that takes `after_ms`."""
         timer = self._runtime.call_at(self._runtime.monotonic_ms() + after_ms, then)
         try:

@@ -566,9 +566,14 @@ class LeaseHandler:
             (key, count_available(group.ledger(key), self._end(key), wall_ms, most)) for key in keys
         )
         self._scheduler.prune(group.membership.members)
-        self._scheduler.schedule(
-            request, {key: n for key, n in counts if any(n)}, most, now_ms, give
-        )
+        waiting = {key: n for key, n in counts if any(n)}
+        urgent = {
+            key: n for key, n in waiting.items() if group.topics.get(key[0]) in request.priority
+        }
+        if urgent:
+            self._scheduler.schedule(request, urgent, most, now_ms, give)
+        if not found:
+            self._scheduler.schedule(request, waiting, most, now_ms, give)
         return found
 
     def _end(self, key: PartitionKey) -> int:

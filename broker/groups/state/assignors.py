@@ -88,7 +88,7 @@ def balance_quickly(shares: Sequence[ClassHoldings], partitions: Mapping[str, in
     return flow.counts
 
 
-def _balance_topic(flow: "_Flow", name: str) -> int:
+def _balance_topic(flow: _Flow, name: str) -> int:
     """Move partitions of one topic while that evens out loads. Return the number moved."""
     takers = [(flow.level(number, 1), number) for number in flow.subscribers[name]]
     givers = [
@@ -177,7 +177,7 @@ class _Flow:
     def _step(self, level: int) -> int:
         return (2 * level + 1) * self.unit
 
-    def _cheapest(self, search: "_Search") -> tuple[int, int]:
+    def _cheapest(self, search: _Search) -> tuple[int, int]:
         ends = (
             (cost + self._step(self.level(number, 1)), number)
             for number, cost in search.classes.items()

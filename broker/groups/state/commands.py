@@ -16,6 +16,7 @@ import msgspec
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import InvalidGroup
 from ringlog.client.group_info import GroupPause
+from ringlog.client.protocol.group_admin import NewOutputs
 from ringlog.client.protocol.groups import Rewinds
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.transactions import EMPTY, Participant
@@ -324,7 +325,9 @@ class GroupAltered(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=6
 
     settings: Settings
     outputs: tuple[str, ...] | None = None
-    """Replaces `Group.outputs`, unless it is None. Members repeat what a rollback drops."""
+    """Replaces `Group.outputs`, unless it is None."""
+    new_outputs: tuple[NewOutputs, ...] | None = None
+    """Replaces `Group.new_outputs`, unless it is None. Release 0.13.0 ignores it."""
 
 
 class GroupEmptied(
@@ -374,7 +377,7 @@ class DeletionRecorded(msgspec.Struct, frozen=True, gc=False, array_like=True, t
 
 
 class GroupPaused(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=68):
-    """Stops all deliveries for an operator. Needs feature level 13."""
+    """Stops all deliveries for an operator."""
 
     since_ms: int
     user: str

@@ -47,8 +47,7 @@ from ringlog.broker.groups.state.packed import Finished, PackedGroup, pack
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.broker.groups.state.slowest import NO_GROUP, Slowest
 from ringlog.broker.groups.state.transactions import Transactions
-from ringlog.client.errors import some_of
-from ringlog.client.protocol.group_admin import WirePause
+from ringlog.client.protocol.group_admin import NewOutputs, WirePause
 from ringlog.client.protocol.groups import NO_OFFSET
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
@@ -77,6 +76,7 @@ class Group:
         "last_protocol",
         "ledgers",
         "membership",
+        "new_outputs",
         "outputs",
         "pause",
         "settings",
@@ -108,6 +108,8 @@ class Group:
         """An operator's pause. See `broker.groups.pausing`."""
         self.outputs: tuple[str, ...] = ()
         """The topics to which members have written their handlers' results, oldest first."""
+        self.new_outputs: tuple[NewOutputs, ...] = ()
+        """Where the outputs that its rewinds have repeated begin, newest first."""
         self.empty_since_ms: int | None = None
         """Wall-clock time at which the last member left. None if it has members or never had any.
         """
@@ -180,16 +182,6 @@ class Group:
         """Return the pause as responses have it."""
         return (self.pause.since_ms, self.pause.user, self.pause.reason) if self.pause else None
 
-    def busy_with(self, hanging: Iterable[str] = ()) -> str:
-        """Say what may still finish records, or return an empty string if the group is quiet."""
-        members = self.membership.members
-        busy = {*hanging, *self.membership.owners.values()}
-        for ledger in self.active.values():
-            busy.update(lease.member_id for _, _, lease in ledger.leases)
-        if names := sorted({members[one].client_id for one in busy if one in members}):
-            return f"these members may still be processing records: {some_of(names)}"
-        return "a transaction with the group's records is unfinished" if self.held else ""
-
     def finished(self) -> Mapping[PartitionKey, Finished]:
         """Return the progress in each partition that has an offset."""
         return {key: finished_in(one) for key, one in self.ledgers.items() if one.has_offset}
@@ -230,9 +222,10 @@ class Group:
             case GroupMade(settings, is_mirrored, has_transactions):
                 self.settings, self.is_mirrored = settings, is_mirrored
                 self.has_transactions |= has_transactions
-            case GroupAltered(settings, outputs):
+            case GroupAltered(settings, outputs, new_outputs):
                 self.settings = settings
                 self.outputs = self.outputs if outputs is None else outputs
+                self.new_outputs = self.new_outputs if new_outputs is None else new_outputs
             case GroupPaused():
                 self.pause = command
             case GroupResumed():
@@ -263,8 +256,8 @@ class Group:
         yield GroupMade(self.settings, self.is_mirrored, self.has_transactions)
         if self.empty_since_ms is not None:
             yield GroupEmptied(self.empty_since_ms, self.last_protocol)
-        if self.outputs:
-            yield GroupAltered(self.settings, self.outputs)
+        if self.outputs or self.new_outputs:
+            yield GroupAltered(self.settings, self.outputs, self.new_outputs)
         if self.pause is not None:
             yield self.pause
         for topic_uuid, name in sorted(self.topics.items()):
@@ -463,7 +456,7 @@ def _variable_bytes(command: Command) -> int:
             return _BOUND_BYTES * len(command.others)
         case PartitionsGranted():
             return _BOUND_BYTES * sum(len(row.numbers) for row in command.topics)
-        case MemberJoined():
+        case MemberJoined() | GroupAltered():
             return len(encode_commands([command]))
         case _:
             return 0

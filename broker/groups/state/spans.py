@@ -7,12 +7,9 @@ equal maps have the same representation.
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
-from typing import Generic, TypeVar
-
-Value = TypeVar("Value")
 
 
-class Spans(Generic[Value]):
+class Spans[Value]:
     """A map from offsets to immutable values, stored as ranges."""
 
     __slots__ = ("_ends", "_starts", "_values")

@@ -117,7 +117,7 @@ class ClusterHandlers:
                     )
 
     def _brokers(
-        self, view: RegistryState, members: Membership, leading: "Counter[int]"
+        self, view: RegistryState, members: Membership, leading: Counter[int]
     ) -> list[BrokerStatus]:
         """Return the status of each broker that is registered or has assigned replicas."""
         assignments = [row for topic in view.topics.values() for row in topic.partitions]

@@ -127,7 +127,7 @@ class ListOffsetsHandler:
         response.complete_one()
 
     async def _confirm_committed(
-        self, partition: Partition, indexes: list[int], response: "_PendingResponse"
+        self, partition: Partition, indexes: list[int], response: _PendingResponse
     ) -> None:
         epoch = partition.leader_epoch
         end = await self._leaders.end_of_committed(partition)
@@ -137,7 +137,7 @@ class ListOffsetsHandler:
             response.ended(partition, indexes, None)
 
     def _begin_lookups(
-        self, lookups: list["_Lookup"], reply: Reply, response: "_PendingResponse"
+        self, lookups: list[_Lookup], reply: Reply, response: _PendingResponse
     ) -> None:
         local = []
         for lookup in lookups:
@@ -148,11 +148,11 @@ class ListOffsetsHandler:
         for first in range(0, len(local), SEARCHES_PER_JOB):
             self._search(local[first : first + SEARCHES_PER_JOB], reply, response)
 
-    def _search(self, lookups: list["_Lookup"], reply: Reply, response: "_PendingResponse") -> None:
+    def _search(self, lookups: list[_Lookup], reply: Reply, response: _PendingResponse) -> None:
         self._fair_queue.run(reply, lambda: partial(_look_up_all, lookups), response.looked_up)
 
     async def _search_tiered(
-        self, lookup: "_Lookup", reply: Reply, response: "_PendingResponse"
+        self, lookup: _Lookup, reply: Reply, response: _PendingResponse
     ) -> None:
         """Search the log and then the history, so that no record moves past the search."""
         searched: Pending[tuple[_Lookup, ListOffsetsResult | Exception]] = Pending()
@@ -165,7 +165,7 @@ class ListOffsetsHandler:
             outcome = error
         response.looked_up([(lookup, outcome)], None)
 
-    async def _with_history(self, lookup: "_Lookup", local: ListOffsetsResult) -> ListOffsetsResult:
+    async def _with_history(self, lookup: _Lookup, local: ListOffsetsResult) -> ListOffsetsResult:
         """Return the result for all offsets, given that for the local ones."""
         partition, late_from = lookup.partition, lookup.request.late_from
         record = partition.settings.history

@@ -4,7 +4,6 @@ A broker has one log directory. An unclean election is never held, because it co
 """
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from ringlog.broker.kafka.calls import Call, Handlers, timeout_of
 from ringlog.broker.kafka.controller import CLUSTER_CODES
@@ -18,8 +17,6 @@ from ringlog.client.protocol.messages import Done, TransferLeaderRequest
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import TopicState
 
-T = TypeVar("T")
-
 PREFERRED = 0
 
 _ELECTION_CODES: Codes = {
@@ -29,7 +26,7 @@ _ELECTION_CODES: Codes = {
 }
 
 
-def by_topic(rows: Iterable[tuple[str, T]]) -> list[tuple[str, list[T]]]:
+def by_topic[T](rows: Iterable[tuple[str, T]]) -> list[tuple[str, list[T]]]:
     """Group (topic, row) pairs by topic."""
     found: dict[str, list[T]] = {}
     for name, row in rows:

@@ -67,7 +67,7 @@ class Phase(enum.StrEnum):
     STABLE = "Stable"
 
 
-def classic_group(context: CoordinatorContext, heartbeats: HeartbeatHandler) -> "ClassicGroup":
+def classic_group(context: CoordinatorContext, heartbeats: HeartbeatHandler) -> ClassicGroup:
     """Return the state machine of a group, and create it at its first use in this term."""
     if not isinstance(heartbeats.classic, ClassicGroup):
         heartbeats.classic = ClassicGroup(context, heartbeats)

@@ -1,13 +1,20 @@
 """What a worker of `run` does when its handler has returned a value or has sent records."""
 
 import concurrent.futures
+from collections.abc import Awaitable
+from functools import lru_cache
+from types import AsyncGeneratorType, GeneratorType
 
-from ringlog.client.consumer.handlers.scheduler import Turn
+from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, Turn
 from ringlog.client.decisions import RejectRecord, decision_in
+from ringlog.client.errors import DeliveryFailed
+from ringlog.client.fetch.parsed_values import without_value
 from ringlog.client.group.acks.held_acks import MAX_HELD, Acknowledger
-from ringlog.client.network.operations import StateCondition
+from ringlog.client.group.failures.allowances import Kind
+from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
-from ringlog.client.runtime import handler_sends, handler_threads, stray_sends
+from ringlog.client.runtime import handler_sends, stray_sends
+from ringlog.client.runtime.handler_context import ends_run
 from ringlog.client.runtime.handler_sends import Sent
 
 
@@ -18,15 +25,15 @@ class CallEnds:
     pays nothing. From then on, each call has its own.
     """
 
-    def __init__(self, consumer: Acknowledger, turn: Turn, changed: StateCondition) -> None:
+    def __init__(self, consumer: Acknowledger, turn: Turn, scheduler: HandlerScheduler) -> None:
         self.consumer = consumer
-        self._changed = changed
+        self._scheduler = scheduler
+        self._changed = scheduler.changed
         self._core = turn.core
         self._held = turn.core.held_acks
         self._holds_none = turn.core.has_batch_handler or turn.core.outputs is not None
         """Whether each call waits for its sends, so that its worker can answer it."""
-        handler_threads.watch()
-        handler_sends.add_worker(self)
+        self.on_worker_ended = handler_sends.add_worker(self)
         self._call = handler_sends.begin_call()
         self.strays_before = [self._call.strays_before]
         """That of the call, for the worker's loop. It is `COUNT` until there is a stray send."""
@@ -44,18 +51,19 @@ class CallEnds:
         Hold the consumer's lock, so that no failure comes between taking the item and this call.
         """
         self._failures = self._held.failures
-        self._forget_strays()
 
-    def _forget_strays(self) -> None:
-        self.strays_before[0] = self._call.strays_before = stray_sends.COUNT[0]
+    def _pass_strays(self, count: int) -> None:
+        """Let no later call wait for the first `count` stray sends."""
+        self.strays_before[0] = self._call.strays_before = count
 
     def wait(self, record: Record, done: object) -> object:
         """Wait for what must end before the record is answered. Return the handler's result."""
         if done is not None and isinstance(done, concurrent.futures.Future):
             done = done.result()
         if self._must_confirm(record):
+            count = stray_sends.COUNT[0]
             handler_sends.confirm()
-            self._forget_strays()  # the handler had returned before any later one was made
+            self._pass_strays(count)
         while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
             batch.wait(None, told=True, again=True)
         return done
@@ -75,8 +83,9 @@ class CallEnds:
         if isinstance(done, concurrent.futures.Future | asyncio.Future):
             done = await asyncio.wrap_future(done)
         if self._must_confirm(record):
+            count = stray_sends.COUNT[0]
             await handler_sends.confirm_async()
-            self._forget_strays()
+            self._pass_strays(count)
         while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
             await handler_sends.completion_of(batch)
         return done
@@ -84,16 +93,20 @@ class CallEnds:
     def _must_confirm(self, record: Record) -> bool:
         """Return True if the failure policy needs the outcome of this call before the next."""
         core = self._core
-        return record.attempt > 1 or self._holds_none or core.failures.is_paused
+        return record.attempt > 1 or self._holds_none or core.pacing.is_active
 
     def ack(self, record: Record) -> bool:
         """Ack a successful call's record once its sends are stored. False means too late."""
         failures = self._failures
+        count = stray_sends.COUNT[0]  # first, so that a send in between is left to the next call
         strays = stray_sends.since(self._call.strays_before)
         sent = self._end_call()
         core = self._core
         has_new_failure = failures != self._failures
-        if self._holds_none or not (sent or strays or self._held.calls or has_new_failure):
+        if self._holds_none:
+            return self.consumer.ack(record)
+        if not (sent or strays or self._held.calls or has_new_failure):
+            self._pass_strays(count)
             return self.consumer.ack(record)
         for one in sent:
             if one.batch.seen:
@@ -103,15 +116,19 @@ class CallEnds:
         # must raise in the producer.
         is_open = core.in_flight.is_still_open(record)
         if is_open:
-            self._held.hold(self, record, sent, strays, failures)
+            self._pass_strays(count)
+            self._held.hold(self, without_value(record), sent, strays, failures)
         return is_open
 
     def spares_retry(self, record: Record) -> bool:
         """Return True if later records must follow a retry, and a dead letter is allowed."""
         settings = self._core.member.group_settings
         # Without dead letters, a rejected record would be dropped.
-        if settings.dead_letter_topic == "" or self._core.failures.policy.is_at_ceiling:
+        if settings.dead_letter_topic == "":
             return False
+        with self._changed:
+            if self._core.failures.policy.is_spent(Kind.BAD_DATA, monotonic_ms()):
+                return False
         order = settings.retry_order
         is_ordered = order == "block" or (order == "key" and record.key is not None)
         return is_ordered and not self._core.is_shared
@@ -124,6 +141,19 @@ class CallEnds:
                 self._changed.notify_all()
         return is_taken
 
+    def take_back_if_send_is_lost(self, record: Record, error: DeliveryFailed | None) -> bool:
+        """End the run with `error`, if any. Take a record back if the run ends for a stray send."""
+        scheduler = self._scheduler
+        with self._changed:
+            if error is None and (scheduler.error is None or not ends_run(scheduler.error)):
+                return False
+            # Any thread may be here, but only the caller of `run` may wake tasks with `end`.
+            scheduler.error = scheduler.error or error
+            scheduler.is_over = True
+            scheduler.take_back(record)
+            self._changed.notify_all()
+        return True
+
     def on_failed(self, error: BaseException | None = None) -> None:
         """End a call whose record is not acked."""
         sent = self._end_call()
@@ -133,17 +163,23 @@ class CallEnds:
     def _end_call(self) -> list[Sent]:
         self._failures = self._held.failures
         if not self.first_sends:
-            self._forget_strays()
             return []
         call = self._call
         sent = call.sent or []
         call.sent = None
         self._call = handler_sends.begin_call()
-        self._forget_strays()
+        self._call.strays_before = call.strays_before
         if sent is self.first_sends:
             sent = sent.copy()
             self.first_sends[:] = [None]  # type: ignore[list-item]  # it must keep no delivery
         return sent
+
+
+@lru_cache(maxsize=256)
+def is_plain_result(cls: type) -> bool:
+    """Return False if a result of this class may stand for work that has not finished."""
+    unfinished = concurrent.futures.Future, Awaitable, GeneratorType, AsyncGeneratorType
+    return not issubclass(cls, unfinished)
 
 
 def _is_future(done: object) -> bool:

@@ -11,7 +11,7 @@ That is wrong only if an earlier backfill of the same range has expired. Any dou
 range, and the user can then accept it.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.replays.time_range import RecordFilter
@@ -50,10 +50,9 @@ class RangeCheck:
             except OffsetOutOfRange:
                 if not (yield from self._is_whole_backfill(own)):
                     raise
-            if (yield from self._meets_restore(own)):
+            if cause := (yield from self._gap_within(own)):
                 raise OffsetOutOfRange(
-                    f"the range is incomplete: {topic} was restored from a backup, and lacks the "
-                    "records that came between the checkpoint and the restore",
+                    f"the range is incomplete: {topic} {cause}",
                     hint=f"choose a range outside that time, or take what is left: {option}",
                 )
 
@@ -73,33 +72,49 @@ class RangeCheck:
         earlier_ends = yield from before_start.find_ends(starts, log_ends, self._timeout_ms)
         return all(earlier_ends[one] < ends[one] for one in cut)
 
-    def _meets_restore(self, partitions: list[TopicPartition]) -> Operation[bool]:
-        """Return True if the range may overlap the time whose records a restore has lost.
-
-        A restore creates its topic. One record on the near side of a gap, in any partition, shows
-        that the range ends before the checkpoint, or starts after an earlier restore.
-        """
+    def _gap_within(self, partitions: list[TopicPartition]) -> Operation[str]:
+        """Say which restore or forced failover may have lost records of the range, or return ""."""
         if not any(self._gaps(*one) for one in partitions):
-            return False
+            return ""
         topic = yield from self._describe(partitions)
-        if self._since_ms >= topic.created_ms:
-            return False
-        failovers = find_gaps((), topic.lineage.promotions if topic.lineage else ())
-        gaps = {
-            one: sorted(found, reverse=True)
+        promotions = topic.lineage.promotions if topic.lineage else ()
+        for promotion in promotions:
+            if promotion.time_ms and self._since_ms >= promotion.time_ms:
+                continue
+            found = find_gaps((), [promotion])
+            gaps = {one: found[one.partition][0] for one in partitions if one.partition in found}
+            if (yield from self._may_span(gaps)):
+                return "lacks the records that had not been mirrored before a forced failover"
+        if self._since_ms >= topic.created_ms:  # a restore creates its topic
+            return ""
+        failovers = find_gaps((), promotions)
+        restores = {
+            one: sorted(rest, reverse=True)
             for one in partitions
-            if (found := set(self._gaps(*one)).difference(failovers.get(one.partition, ())))
+            if (rest := set(self._gaps(*one)).difference(failovers.get(one.partition, ())))
         }
+        for of_one_restore in zip(*restores.values(), strict=False):
+            if (yield from self._may_span(dict(zip(restores, of_one_restore, strict=True)))):
+                return (
+                    "was restored from a backup, and lacks the records that came between the "
+                    "checkpoint and the restore"
+                )
+        return ""
+
+    def _may_span(self, gaps: Mapping[TopicPartition, tuple[int, int]]) -> Operation[bool]:
+        """Return True if the range may overlap the time of the gaps that one event has left.
+
+        One record on the near side of a gap, in any partition, shows that the range ends before
+        that time, or starts after it.
+        """
+        if not gaps:
+            return False
         starts = yield from self._find_each(gaps, self._since_ms)
         ends = {} if self._until_ms is None else (yield from self._find_each(gaps, self._until_ms))
-        for of_one_restore in zip(*gaps.values(), strict=False):
-            is_outside = any(
-                0 <= ends.get(one, -1) < first or starts[one] > stop
-                for one, (first, stop) in zip(gaps, of_one_restore, strict=True)
-            )
-            if not is_outside:
-                return True
-        return False
+        return not any(
+            0 <= ends.get(one, -1) < first or starts[one] > stop
+            for one, (first, stop) in gaps.items()
+        )
 
     def _describe(self, partitions: list[TopicPartition]) -> Operation[DescribeTopicResponse]:
         request = DescribeTopicRequest(partitions[0].topic)

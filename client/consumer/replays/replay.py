@@ -44,6 +44,7 @@ from ringlog.client.fetch.deserializing import (
 )
 from ringlog.client.fetch.gaps import Lost, accept_gaps, lost_text
 from ringlog.client.fetch.offsets import MAX_PARTITION
+from ringlog.client.fetch.parsed_values import has_chunked
 from ringlog.client.fetch.requests import COMMITTED_END, LOG_END
 from ringlog.client.network.operations import Operation
 from ringlog.client.network.quota import is_held_by_quota
@@ -226,6 +227,8 @@ class Replay:
                     records = [one for one in records if one.offset < end]
                 if is_filtered:
                     records = self.filter.select(records)
+                if has_chunked(records):
+                    return
                 if self._deserializer is not None:
                     if (parsed := with_parsed_values(records, self._deserializer)) is None:
                         return

@@ -18,10 +18,13 @@ specially:
   Instead, all timeouts restart and the member asks the coordinator to end isolation.
 - If the coordinator refuses, the next overdue record fails together with the rest of its poll
   batch. Otherwise each record would stall the group for two more timeouts.
+
+With `ack_policy="commit"`, no timeout ends such a wait. After `GIVE_WAY_MS`, `gives_way` is set
+instead, and whatever withholds records stops doing so until the application next answers.
 """
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.acks.in_flight_blocks import (
@@ -30,6 +33,7 @@ from ringlog.client.group.acks.in_flight_blocks import (
     OPEN,
     Block,
     PartitionDeliveries,
+    Span,
 )
 from ringlog.client.group.acks.poll_timeout import Overdue, PollBatch
 from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED
@@ -38,6 +42,7 @@ from ringlog.storage.types import TopicPartition
 log = logging.getLogger("ringlog.client")
 
 ACK_TIMEOUT_MS = 30_000
+GIVE_WAY_MS = 5_000
 
 _NEVER_ACKS = (
     "%s: record %d was not acknowledged within %d ms, and this consumer has "
@@ -49,7 +54,7 @@ _HOW_TO_ACK = (
 )
 _CLOSED_WITHOUT_ACKS = (
     "this consumer acknowledged none of its records, so group %r will get them all again. Unlike "
-    "Kafka's, it does not commit when it closes: call ack(record) or commit(), or use run(handler)"
+    "Kafka's, it does not commit when it closes: call commit(records), or use run(handler)"
 )
 _STARVED = (
     "%s: record %d was not acknowledged within %d ms, and after a consumer crash no "
@@ -59,11 +64,16 @@ _STARVED = (
 _ENDING_ISOLATION = "Asking the group to stop searching for a poison record"
 _ISOLATION_KEPT = "The record fails because the group has had too many crashes without progress"
 
+type _Blocks = list[tuple[PartitionDeliveries, Block]]
+
 
 class AckTimeouts:
     """The ack timeout state of one consumer. Guarded by the consumer's lock."""
 
     def __init__(self) -> None:
+        self.fail_overdue: Callable[[PartitionDeliveries, Span, str, int], None] = _use_attempts
+        """Gets the records that have timed out, the reason and the time."""
+        self._now_ms = 0
         self.waits_for_commit = False
         """Whether `ack_policy` is "commit"."""
         self.is_applications = True
@@ -77,6 +87,9 @@ class AckTimeouts:
         """Whether isolation is withholding records until those in flight are acknowledged."""
         self.starved: TopicPartition | None = None
         """The partition for which the end of isolation is requested, until the response arrives."""
+        self.gives_way = False
+        """Whether records must not be withheld until the application answers those that it has."""
+        self._withheld_ms: int | None = None
         self.is_refused = False
         """Whether the coordinator refused to end isolation."""
         self.never_acks: RinglogError | None = None
@@ -100,6 +113,16 @@ class AckTimeouts:
     def note_ack(self) -> None:
         """Note that the application has acknowledged a record."""
         self._has_new_ack = self._skip_warning = True
+        self._withheld_ms, self.gives_way = None, False
+
+    def note_withholding(self, now_ms: int, *, is_waiting: bool, is_withheld: bool) -> None:
+        """Update `gives_way`. `is_waiting` says that the application polls with records in hand."""
+        if not (is_withheld or self.gives_way):
+            self._withheld_ms = None
+        elif is_waiting and self._withheld_ms is None:
+            self._withheld_ms = now_ms
+        elif is_waiting and self._withheld_ms is not None:
+            self.gives_way = now_ms >= self._withheld_ms + GIVE_WAY_MS
 
     def skip_warning(self) -> None:
         """Note that the application answers in another way, such as with a transaction."""
@@ -151,6 +174,7 @@ class AckTimeouts:
             longest_ms: The time allowed for the rest of a poll batch after one record times out.
             is_requested: Whether the application is waiting for more records.
         """
+        self._now_ms = now_ms
         # No clock runs for the other blocks, of which thousands may wait behind a busy key.
         blocks = [
             (deliveries, block)
@@ -158,19 +182,15 @@ class AckTimeouts:
             for block in deliveries.blocks
             if block.extended or block.seen or block.poll_batch is not None
         ]
-        is_starved = self.is_isolating and is_requested
-        if is_starved and self.starved is None and not self.waits_for_commit:
-            self._grace_until_ms = now_ms + timeout_ms
-        # This also applies after isolation has ended, for example at another member's request,
-        # because the wait has already used up the timeout.
-        if is_starved or now_ms < self._grace_until_ms:
-            self._restart_if_starved(blocks, now_ms, timeout_ms)
-        lists: dict[PollBatch, list[tuple[PartitionDeliveries, Block]]] = {}
+        self._check_starvation(blocks, now_ms, timeout_ms, is_requested=is_requested)
+        lists: dict[PollBatch, _Blocks] = {}
         for deliveries, block in blocks:
             for place, deadline in block.overrun(now_ms):
-                deliveries.fail(
-                    block, place, place + 1, deadline.kind, _timeout_reason(deadline.time_ms)
-                )
+                reason = _timeout_reason(deadline.time_ms)
+                if deadline.kind == ACK_TIMEOUT:
+                    self.fail_overdue(deliveries, Span(block, place, place + 1), reason, now_ms)
+                else:
+                    deliveries.fail(block, place, place + 1, deadline.kind, reason)
             if self.waits_for_commit and not block.is_undecodable:
                 continue
             for start, end in block.expired(now_ms, timeout_ms):
@@ -183,13 +203,28 @@ class AckTimeouts:
             self._check_poll_batch(poll_batch, listed, now_ms, timeout_ms, longest_ms)
         self.has_late_ack = False
 
-    def _restart_if_starved(
-        self, blocks: list[tuple[PartitionDeliveries, Block]], now_ms: int, timeout_ms: int
+    def _check_starvation(
+        self, blocks: _Blocks, now_ms: int, timeout_ms: int, *, is_requested: bool
     ) -> None:
-        """Restart the timeouts of a starved application, unless the coordinator has refused."""
-        overdue = [one for one in blocks if one[1].is_late(now_ms, timeout_ms)]
-        if not overdue:
-            return
+        """Relieve an application that has been starved for too long."""
+        is_starved = self.is_isolating and is_requested
+        overdue = []
+        if self.waits_for_commit:
+            timeout_ms = GIVE_WAY_MS
+            if is_starved and self.gives_way and self.starved is None:
+                overdue = [one for one in blocks if OPEN in one[1].marks]
+        else:
+            if is_starved and self.starved is None:
+                self._grace_until_ms = now_ms + timeout_ms
+            # This also applies after isolation has ended, for example at another member's request,
+            # because the wait has already used up the timeout.
+            if is_starved or now_ms < self._grace_until_ms:
+                overdue = [one for one in blocks if one[1].is_late(now_ms, timeout_ms)]
+        if overdue:
+            self._end_wait(blocks, overdue, now_ms, timeout_ms)
+
+    def _end_wait(self, blocks: _Blocks, overdue: _Blocks, now_ms: int, timeout_ms: int) -> None:
+        """Ask to end isolation, and restart the timeouts. After a refusal, fail the `overdue`."""
         _, late = overdue[0]
         offset, then = (
             late.base + late.marks.find(OPEN),
@@ -198,10 +233,11 @@ class AckTimeouts:
         log.warning(_STARVED, late.partition, offset, timeout_ms, then)
         self._skip_warning = True  # suppress the less specific "never acks" warning
         if self.is_refused:
-            self.is_refused = False
+            self.is_refused = self.gives_way = False
+            self._withheld_ms = None
             for deliveries, block in overdue:
                 if block.poll_batch is not None or self.waits_for_commit:  # others expire anyway
-                    seen = block.size if block.poll_batch is not None else block.seen[-1][0]
+                    seen = block.seen[-1][0] if block.seen else block.size
                     for start, end in block.skipped_before(block.serial, seen):
                         self._expire(deliveries, block, start, end, timeout_ms)
             return
@@ -212,7 +248,7 @@ class AckTimeouts:
     def _check_poll_batch(
         self,
         poll_batch: PollBatch,
-        blocks: list[tuple[PartitionDeliveries, Block]],
+        blocks: _Blocks,
         now_ms: int,
         timeout_ms: int,
         longest_ms: int,
@@ -259,7 +295,12 @@ class AckTimeouts:
                 return
             self._skip_warning = True
             log.warning("%s: %s", text, _HOW_TO_ACK)
-        deliveries.fail(block, start, end, ACK_TIMEOUT, _timeout_reason(timeout_ms))
+        span = Span(block, start, end)
+        self.fail_overdue(deliveries, span, _timeout_reason(timeout_ms), self._now_ms)
+
+
+def _use_attempts(deliveries: PartitionDeliveries, span: Span, reason: str, _now_ms: int) -> None:
+    deliveries.fail(*span, ACK_TIMEOUT, reason)
 
 
 def postpone_timeouts(partitions: Iterable[PartitionDeliveries], time_ms: int) -> None:

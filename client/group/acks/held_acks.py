@@ -7,6 +7,9 @@ While any call is held, every later call queues behind it, even one that has sen
 record fails, no later record of its key has been acked. Those are then taken back instead, and the
 group delivers them again after the retry. If the record's output was refused as bad data, the retry
 would very likely fail too. So it is dead-lettered at once, and those calls are not repeated.
+
+A call also waits for other threads' sends (see `stray_sends`). If the program does not handle the
+failure of such a send in time, the run ends, and every held record is taken back.
 """
 
 import threading
@@ -14,7 +17,7 @@ from collections import deque
 from functools import partial
 from typing import Protocol
 
-from ringlog.client.errors import RinglogError, own_copy
+from ringlog.client.errors import DeliveryFailed, RinglogError, own_copy
 from ringlog.client.group.failure_reasons import Reason
 from ringlog.client.group.failures.causes import Cause, cause_of
 from ringlog.client.health import Health
@@ -57,6 +60,9 @@ class Owner(Protocol):
     def take_back_if_overtaking(self, record: Record, /) -> bool:
         """Take a record back if it must follow the retry of an older one, and say so."""
 
+    def take_back_if_send_is_lost(self, record: Record, error: DeliveryFailed | None, /) -> bool:
+        """End the run with `error`, if any. Take a record back if the run ends for a stray send."""
+
 
 class HeldAcks:
     """The finished calls of one consumer that are not answered yet, oldest first. Thread-safe.
@@ -76,6 +82,7 @@ class HeldAcks:
         self._watched: set[Batch] = set()
         """The batches that will call `_release`."""
         self._releasing = threading.RLock()
+        self._has_timer = False
 
     def hold(
         self, owner: Owner, record: Record, sent: list[Sent], strays: list[Strays], failures: int
@@ -112,22 +119,44 @@ class HeldAcks:
                         return
                     if batch.error is not None or batch.parts:
                         may_have_failed = True
-                if strays and stray_sends.pending(strays):
+                if strays and self._must_wait(owner, strays):
                     return
                 try:
-                    if may_have_failed and (errors := errors_of(sent)):
+                    lost = stray_sends.first_error(strays) if strays else None
+                    is_suspect = lost is not None or failures != self.failures
+                    if is_suspect and owner.take_back_if_send_is_lost(record, lost):
+                        mark_seen(sent)  # the record's next delivery sends them again
+                        self.failures += 1
+                    elif may_have_failed and (errors := errors_of(sent)):
                         mark_seen(sent)
                         bad = [one for one in errors if cause_of(one, ()) is Cause.BAD_DATA]
                         is_final = bool(bad) and owner.spares_retry(record)
                         self._fail(owner, record, (bad or errors)[0], is_final=is_final)
-                    elif strays and (error := stray_sends.first_error(strays)):
-                        self._fail(owner, record, error, is_final=False)  # it may be another's
                     elif failures == self.failures or not owner.take_back_if_overtaking(record):
                         ack(record)
                 finally:
                     self.failing = None
                     # Only now, because a worker that finds the queue empty acks at once.
                     calls.popleft()
+
+    def _must_wait(self, owner: Owner, strays: list[Strays]) -> bool:
+        if stray_sends.pending(strays):
+            return True
+        is_undecided = stray_sends.is_undecided(strays)
+        if is_undecided and not self._has_timer:  # no batch will call `_release` for this
+            timer = threading.Timer(stray_sends.CHECK_S, self._on_timer, (owner,))
+            timer.daemon = True
+            try:
+                timer.start()
+            except RuntimeError:  # there is no thread to wait with, so the run ends now
+                return False
+            self._has_timer = True
+        return is_undecided
+
+    def _on_timer(self, owner: Owner) -> None:
+        with self._releasing:
+            self._has_timer = False
+            self._release(owner)
 
     def _fail(self, owner: Owner, record: Record, error: RinglogError, *, is_final: bool) -> None:
         self.failing = record

@@ -48,9 +48,9 @@ class PollBatch:
         "is_stuck",
         "reached",
         "records",
+        "returned_ms",
         "runner",
         "since_ms",
-        "was_passed",
     )
 
     def __init__(self, since_ms: int, *, is_returned: bool = True) -> None:
@@ -62,8 +62,7 @@ class PollBatch:
         """A weak reference to the thread or task that polled."""
         self.records: Callable[[], Any] = _nobody
         """A weak reference to the `PolledRecords`."""
-        self.was_passed = False
-        """Whether a loop has gone through the whole list."""
+        self.returned_ms = since_ms
         self.is_single = False
         """Whether the batch has exactly one record."""
         self.has_gaps = False
@@ -104,7 +103,7 @@ class PollBatch:
 
     def on_filled(self, count: int, now_ms: int) -> None:
         """Note that `poll` has its `count` records, and is about to return them."""
-        self.since_ms = now_ms
+        self.since_ms = self.returned_ms = now_ms
         self.is_single = count == 1
 
     def note_ack(self, serial: int, place: int) -> None:

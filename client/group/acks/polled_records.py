@@ -1,6 +1,6 @@
 """The list that `poll` returns in a group, which follows the application's loops over it.
 
-It knows how far each loop has come, so that a commit finishes no record that a loop has not passed.
+It knows how far each loop has come, so that what a loop has left can be delivered again.
 
 After a nack, the later records of the same key are taken back, although the application has them in
 its list. A loop over the list skips them, or they would run before the retry and again after it.
@@ -31,9 +31,15 @@ class ListLoop:
     Its thread changes that dictionary without the consumer's lock, so others must read a copy.
     """
 
+    is_superseded = False
+    """Whether it was left, and another loop has then gone through the whole list."""
+
     def __init__(
-        self, poll_batch: PollBatch, records: list[Record], unfinished: dict["ListLoop", None]
+        self, poll_batch: PollBatch, records: list[Record], unfinished: dict[Any, None]
     ) -> None:
+        self.runner = poll_batch.runner
+        self.since_ms = poll_batch.returned_ms
+        """When the loop's current record was delivered."""
         self.poll_batch = poll_batch
         self.records = records
         self.wanted = bytearray(b"\1") * len(records)
@@ -46,20 +52,14 @@ class ListLoop:
         chosen = compress(items, chain(self._flags, repeat(1)))  # the list may be extended
         iterator = _Iterator(chosen, iter(self._finish, None))
         self._iterator = weakref.ref(iterator)
-        self._replace_earlier_loops()
         self._unfinished[self] = None
         return iterator
 
     def _finish(self) -> None:
-        self.poll_batch.was_passed = True
-        self._replace_earlier_loops()
         self._unfinished.pop(self, None)
-
-    def _replace_earlier_loops(self) -> None:
-        """Forget the list's loops that were left early. Only its latest loop counts."""
         for loop in self._unfinished.copy():
-            if loop.poll_batch is self.poll_batch and loop.was_left:
-                self._unfinished.pop(loop, None)
+            if isinstance(loop, ListLoop) and loop.poll_batch is self.poll_batch and loop.was_left:
+                loop.is_superseded = True
 
     @property
     def was_left(self) -> bool:
@@ -80,7 +80,7 @@ class PolledRecords(list[Record]):
     _is_read = False
     _skipping: ListLoop | None = None
 
-    def follow(self, poll_batch: PollBatch, unfinished: dict[ListLoop, None]) -> None:
+    def follow(self, poll_batch: PollBatch, unfinished: dict[Any, None]) -> None:
         """Note the loops over this list in `unfinished`."""
         self._poll_batch = poll_batch
         self._unfinished = unfinished

@@ -1,1 +1,1 @@
-"""What happens after a handler fails: `causes` classifies, `policy` decides and `actions` acts."""
+"""What happens after a record fails: `causes` classifies, `policy` decides and `actions` acts."""

@@ -1,8 +1,10 @@
-"""What the failure policy is told of a failure."""
+"""What the failure policy is told of a failure, and what it remembers of a failed record."""
 
 import enum
 from collections.abc import Sequence
 from typing import NamedTuple
+
+import msgspec
 
 from ringlog.client.decisions import Undecodable
 from ringlog.client.group.failures.causes import NO_RESPONSE, Cause, HttpResponse
@@ -11,24 +13,22 @@ from ringlog.client.record import Record
 
 GROUP_BACKOFF = -1
 """The delay that leaves the backoff to the coordinator."""
+DEFAULT_BACKOFF_MS = 500
+DEFAULT_BACKOFF_MAX_MS = 30_000
 
 
 class Source(enum.Enum):
     """What reported a failure."""
 
     NACK = enum.auto()
-    """The application itself, which expects the record to be answered when the call returns."""
     HANDLER = enum.auto()
     SEND = enum.auto()
     """A send that failed after its handler had returned. Later calls may have ended already."""
     BATCH = enum.auto()
     BAD_RECORDS = enum.auto()
     DESERIALIZER = enum.auto()
-
-    @property
-    def is_answered_at_once(self) -> bool:
-        """Whether the coordinator must hear of the failure, before any other call."""
-        return self in {Source.NACK, Source.SEND}
+    CONSUMER = enum.auto()
+    """The consumer itself, for a record that the application has not answered."""
 
 
 class FailedCall(NamedTuple):
@@ -43,15 +43,13 @@ class FailedCall(NamedTuple):
     """The delay that the application has asked for."""
     is_alone: bool = True
     """Whether the error is known to belong to the one record in `records`."""
-    is_evidence: bool = True
-    """False if `BadRecords` has no complaint about an earlier record of the batch."""
     response: HttpResponse = NO_RESPONSE
     error: BaseException | None = None
     """The exception behind `reason`, for the log."""
-    waiting: int = 0
-    """How many other records the consumer has read and not tried. Set only where it matters."""
-    holds_key: bool = False
-    """Whether later records of the key must wait for the retry. Only then are the next two set."""
+    began_ms: int | None = None
+    """When the handler was called. None if the application has its own loop."""
+    key: bytes | None = None
+    """The key whose later records must wait for the retry. Only with it are the next two set."""
     given_up: int = 0
     """How many records of the key in a row have used all their attempts, while this one waited."""
     age_ms: int = 0
@@ -59,11 +57,34 @@ class FailedCall(NamedTuple):
 
     @property
     def is_rejection(self) -> bool:
-        """Whether the application has decided on a dead letter, which no ceiling limits."""
-        is_own = isinstance(self.error, Undecodable) or self.source is Source.SEND
+        """Whether the application has decided on a dead letter, which no allowance limits."""
+        is_own = isinstance(self.error, Undecodable)
+        is_own |= self.source in {Source.SEND, Source.DESERIALIZER}
         return self.cause is Cause.REJECTED and not is_own
+
+
+class FailingRecord(msgspec.Struct):
+    """A record that has failed, and is neither acked nor a dead letter."""
+
+    first_ms: int
+    row: object
+    """The row of failures in which it first failed."""
+    last_ms: int = 0
+    waits: int = 0
+    """How often it has waited since it last used an attempt."""
+    due_ms: int = 0
+    """When its latest wait ends."""
+    reason: str = ""
+    waited_for: int | None = None
+    """The signature of the latest error after which its backoff has held up its key."""
 
 
 def is_last_attempt(record: Record, settings: GroupSettings) -> bool:
     """Return True if counting this attempt would dead-letter the record."""
     return settings.dead_letter_topic != "" and record.attempt >= (settings.max_attempts or 0)
+
+
+def backoff_ms(attempt: int, settings: GroupSettings) -> int:
+    """Return the group's backoff after an attempt, without the coordinator's jitter."""
+    doubled_ms = (settings.retry_backoff_ms or 0) << min(attempt - 1, 40)
+    return min(doubled_ms, settings.retry_backoff_max_ms or 0)

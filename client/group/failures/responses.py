@@ -25,13 +25,25 @@ _GRPC_STATUSES = {
 }
 """The usual HTTP statuses for gRPC's codes."""
 _AWS_STATUSES = {
-    **dict.fromkeys(("ExpiredToken", "ExpiredTokenException", "InvalidAccessKeyId"), 401),
+    **dict.fromkeys(("ExpiredToken", "ExpiredTokenException", "RequestExpired"), 401),
+    **dict.fromkeys(("InvalidAccessKeyId", "InvalidClientTokenId", "InvalidToken"), 401),
+    **dict.fromkeys(("UnrecognizedClientException", "AuthFailure", "RequestTimeTooSkewed"), 401),
     **dict.fromkeys(("RequestTimeout", "RequestTimeoutException"), 408),
     **dict.fromkeys(("ProvisionedThroughputExceededException", "RequestLimitExceeded"), 429),
+    **dict.fromkeys(("TooManyRequestsException", "BandwidthLimitExceeded", "SlowDown"), 429),
+    **dict.fromkeys(("TransactionInProgressException", "PriorRequestNotComplete"), 429),
+    "LimitExceededException": 429,
 }
-"""AWS sends these errors with the status 400 or 403, like those that are named "Throttling"."""
-_RETRIES_USED = re.compile(r"too many (\d{3}) error responses")
-"""urllib3's `Retry` keeps the last status only in this message."""
+"""AWS sends most of these with the status 400 or 403, like those that are named "Throttling"."""
+_STREAM_STATUSES = {
+    **dict.fromkeys(("overloaded_error", "server_overloaded", "server_is_overloaded"), 529),
+    **dict.fromkeys(("rate_limit_error", "rate_limit_exceeded"), 429),
+    "service_unavailable_error": 503,
+    "timeout_error": 504,
+}
+"""The errors that Anthropic and OpenAI report inside a stream, which has begun with 200."""
+_IN_MESSAGE = re.compile(r"too many (\d{3}) error responses|^(\d{3}) ")
+"""urllib3's `Retry`, and httpx for a proxy that refuses a tunnel, keep the status only there."""
 
 
 def packages_of(error: object) -> frozenset[str]:
@@ -60,12 +72,15 @@ def status_of(error: BaseException) -> int:
             return _grpc_status(error)
         if "botocore" in packages:
             return _aws_status(error)
-        if "urllib3" in packages and (found := _RETRIES_USED.search(str(error))):
-            return int(found[1])
+        if packages & {"anthropic", "openai"} and (status := _stream_status(error)):
+            return status
+        is_quoted = "urllib3" in packages or type(error).__name__ == "ProxyError"
+        if is_quoted and (found := _IN_MESSAGE.search(str(error))):
+            return int(found[1] or found[2])
         for owner in (error, getattr(error, "response", None)):
             for name in ("status_code", "status", "http_status"):
-                if isinstance(status := getattr(owner, name, None), int):
-                    return status
+                if isinstance(value := getattr(owner, name, None), int):
+                    return value
         if packages & _HAVE_CODES and (code := getattr(error, "code", 0)) in _STATUSES:
             return int(code)
     return 0
@@ -75,6 +90,13 @@ def _grpc_status(error: Any) -> int:  # noqa: ANN401 a class of a library that i
     if "larger than max" in (error.details() or ""):  # RESOURCE_EXHAUSTED, but no wait cures it
         return 400
     return _GRPC_STATUSES.get(error.code().name, 0)
+
+
+def _stream_status(error: BaseException) -> int:
+    if getattr(error, "status_code", 200) != 200:
+        return 0
+    names = (str(getattr(error, name, None)) for name in ("code", "type"))
+    return next(filter(None, map(_STREAM_STATUSES.get, names)), 0)
 
 
 def _aws_status(error: Any) -> int:  # noqa: ANN401 as above

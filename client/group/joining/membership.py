@@ -46,6 +46,7 @@ from ringlog.client.protocol.groups import (
     Hanging,
     PartitionSet,
 )
+from ringlog.client.protocol.rates import rate_unsupported
 from ringlog.client.runtime.backoff import Backoff
 
 log = logging.getLogger("ringlog.client")
@@ -143,7 +144,7 @@ class Member:
     """Why the group refuses the topics that now match the pattern, for as long as it does."""
     _follows_pattern = False
     paused = ""
-    """Why the consumer has paused after failures, or empty. Sent with each heartbeat."""
+    """Why all of the consumer's calls wait after failures, or empty. Sent with each heartbeat."""
     failing = ""
     """The same for a row of dead letters. It can change often, so it hastens no heartbeat."""
     group_pause = ""
@@ -153,8 +154,12 @@ class Member:
     resumed_ms = 0
     """Grows with each `resume_group` that the coordinator reports."""
     _outputs: tuple[str, ...] = ()
+    _calls = 0
     is_alone = False
     """Whether the coordinator has said that the group has no other member."""
+    application_release = ""
+    priority: tuple[str, ...] = ()
+    """The topics whose records go first."""
     handlers = 1
     """The number of records that the application processes concurrently."""
     unhealthy_since_ms = 0
@@ -245,6 +250,11 @@ class Member:
         self._has_changes |= hanging != self.hanging
         self.hanging = hanging
 
+    def note_calls(self, calls: int) -> None:
+        """Note the number of running calls. A paused group hears of a change at once."""
+        self._has_changes |= calls != self._calls and bool(self.group_pause)
+        self._calls = calls
+
     @property
     def is_shared(self) -> bool:
         """Whether the group is in `shared` mode, where records arrive through leases."""
@@ -278,7 +288,7 @@ class Member:
         self.unread_matches = None
 
     def set_paused(self, why: str) -> None:
-        """Report a pause after failures or, with an empty string, its end."""
+        """Report that all calls wait after failures or, with an empty string, the end of that."""
         self._has_changes |= why != self.paused
         self.paused = why
 
@@ -433,6 +443,10 @@ class Member:
             if number == self._leave_heartbeat:
                 self._finish_leaving()
             return
+        if self._settings.rate and answer.settings.rate is None:
+            self.state = MemberState.IN  # the coordinator has admitted it, so it must leave
+            self._on_error(number, None, rate_unsupported(self.group_id), now_ms)
+            return
         if topics is not None:
             self._note_accepted(topics)
         if answer.member_epoch < self.epoch:
@@ -567,6 +581,8 @@ class Member:
             paused=self.paused,
             failing=self.failing,
             outputs=self._outputs,
+            calls=self._calls,
+            release=self.application_release,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:

@@ -125,7 +125,7 @@ class PreviousGrants:
         """The offset that the application reached in each epoch, minus what it has reread since."""
         self.resets = Resets()
 
-    def recreated(self, topic_uuid: bytes) -> "PreviousGrants":
+    def recreated(self, topic_uuid: bytes) -> PreviousGrants:
         """Return the history for a new topic that has replaced this one under the same name."""
         past = PreviousGrants(topic_uuid)
         past.end = past.deleted_end = self.end

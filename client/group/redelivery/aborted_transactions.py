@@ -105,10 +105,7 @@ class Aborts:
             core.deliver_again([one for one in others if one[0].take(one[1])], prefetched)
         if culprit is not None and len(others) < len(places):
             block, offset = culprit
-            record = Record(
-                *block.partition, offset, attempt=block.attempt, generation=block.generation
-            )
-            core.fail(record, NACK, -1, abort.reason, now_ms)
+            core.fail(block.record_at(offset), NACK, -1, abort.reason, now_ms)
             core.in_flight.request_step()
 
     def _culprit(self, fault: Fault, suspects: Suspects) -> Place | None:

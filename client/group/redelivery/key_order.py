@@ -48,7 +48,7 @@ class Redelivery(NamedTuple):
     due_ms: int = 0
 
     @classmethod
-    def of(cls, retry: Retry, now_ms: int) -> "Redelivery":
+    def of(cls, retry: Retry, now_ms: int) -> Redelivery:
         """Convert a retry from the coordinator, whose wait is relative to `now_ms`."""
         return cls(retry.start, retry.end, retry.attempt, now_ms + retry.wait_ms)
 

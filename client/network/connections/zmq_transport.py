@@ -38,7 +38,7 @@ NOBLOCK = int(zmq.NOBLOCK)
 NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 READABLE = int(zmq.POLLIN)
 
-send_copy: Callable[["zmq.Socket[bytes]", Buffer, int], object] = zmq.backend.Socket.send
+send_copy: Callable[[zmq.Socket[bytes], Buffer, int], object] = zmq.backend.Socket.send
 """`Socket.send(frame, flags)` without pyzmq's Python wrapper, which only adds unused options."""
 
 LARGE_BYTES = 256 << 10
@@ -76,7 +76,7 @@ _FAILED_EVENTS: dict[int, str] = {
     zmq.EVENT_CONNECT_RETRIED: "the connection could not be made",
 }
 
-_open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
+_open_contexts: set[zmq.Context[zmq.Socket[bytes]]] = set()
 """Keeps contexts from being garbage-collected, which would block forever on their open sockets."""
 
 
@@ -140,8 +140,8 @@ class Transport:
 
     def __init__(
         self,
-        dealer: "zmq.Socket[bytes]",
-        monitor: "zmq.Socket[bytes]",
+        dealer: zmq.Socket[bytes],
+        monitor: zmq.Socket[bytes],
         extra_bytes: int = 0,
         endpoint: str = "",
         keys: Sequence[tuple[int, bytes]] = (),
@@ -339,7 +339,7 @@ def _try_threads() -> None:
             thread.join()
 
 
-def is_readable(socket: "zmq.Socket[bytes]") -> bool:
+def is_readable(socket: zmq.Socket[bytes]) -> bool:
     """Return True if a message is waiting, and reset the descriptor's readiness."""
     events = socket.getsockopt(zmq.EVENTS)
     assert isinstance(events, int)

@@ -270,7 +270,7 @@ class MetadataCache:
             del self._missing[name]
         return is_new or before != (self.controller_id, self._brokers)
 
-    def copy_brokers_from(self, other: "MetadataCache") -> None:
+    def copy_brokers_from(self, other: MetadataCache) -> None:
         """Copy the cluster id and brokers from a cache that another thread may be using."""
         self.cluster_id = other.cluster_id
         self._brokers = {broker.broker_id: broker for broker in other.brokers}

@@ -131,7 +131,7 @@ class TransactionCore(NotCopyable, ABC):
     @abstractmethod
     def _give_turn(self) -> None: ...
 
-    def ack(self, consumer: "ConsumerCore", record: Record) -> None:
+    def ack(self, consumer: "ConsumerCore", record: Record) -> None:  # noqa: UP037 for `inspect.signature`
         """Ack a record of `consumer` if, and only if, the transaction commits.
 
         Call this after the record's sends, instead of `consumer.ack`. It does not wait.

@@ -21,7 +21,7 @@ BACKENDS = {
 """The class of each backend. Its module in this package, and its extra, have the backend's name."""
 
 
-def load_backend(name: str) -> "type[Backend]":
+def load_backend(name: str) -> type[Backend]:
     """Import a backend's class."""
     if name not in BACKENDS:
         raise ValueError(f"Unknown pub/sub backend: {name}. Valid values: {', '.join(BACKENDS)}.")

@@ -214,7 +214,7 @@ class _Sender(Sender):
 class _Chunks(ChunkStore):
     """A chunk is a record, and its reference is its offset."""
 
-    def __init__(self, backend: "KafkaBackend", topic: Topic) -> None:
+    def __init__(self, backend: KafkaBackend, topic: Topic) -> None:
         self._backend = backend
         self._topic = topic
         self._client: Any = None
@@ -246,7 +246,7 @@ class _Chunks(ChunkStore):
 
 
 class _Receiver(Receiver):
-    def __init__(self, backend: "KafkaBackend", subscription: Subscription) -> None:
+    def __init__(self, backend: KafkaBackend, subscription: Subscription) -> None:
         self._backend = backend
         self._group = None if subscription.temporary else subscription.flat
         self._marker = _marker(subscription)

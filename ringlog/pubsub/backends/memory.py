@@ -19,7 +19,7 @@ _HISTORY = 10_000
 @dataclasses.dataclass
 class _Queue:
     backlog: deque[Delivery]
-    receivers: list["_Receiver"] = dataclasses.field(default_factory=list)
+    receivers: list[_Receiver] = dataclasses.field(default_factory=list)
 
 
 class _Topic:

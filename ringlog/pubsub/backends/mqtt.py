@@ -111,7 +111,7 @@ class _Connection:
         expiry_s: int = 0,
         *,
         resume: bool = False,
-        on_message: Callable[["_Connection", MQTTMessage], None] = lambda *_: None,
+        on_message: Callable[[_Connection, MQTTMessage], None] = lambda *_: None,
     ) -> None:
         self._replies: queue.SimpleQueue[tuple[Any, ...]] = queue.SimpleQueue()
         self._requesting = RLock()
@@ -321,7 +321,7 @@ class _Receiver(Receiver):
             return
         headers = _unescape(getattr(message.properties, "UserProperty", []))
         attempt = headers.pop(_ATTEMPT, "")
-        key = getattr(message.properties, "CorrelationData", b"").decode(errors="replace")
+        key = bytes(getattr(message.properties, "CorrelationData", b"")).decode(errors="replace")
         delivery = Delivery(
             bytes(message.payload),
             headers,

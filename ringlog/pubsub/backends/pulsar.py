@@ -10,7 +10,7 @@ import queue
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlsplit
 
 import pulsar
@@ -19,8 +19,6 @@ from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscrip
 from ringlog.pubsub.config import DEFAULT_PULSAR_ADMIN_URL, Config
 from ringlog.pubsub.errors import LoginRefused, SubscriptionBusy
 from ringlog.pubsub.names import Topic, flatten
-
-T = TypeVar("T")
 
 _TIMEOUT_S = 15
 _MIN_QUEUE = 100
@@ -179,7 +177,7 @@ class PulsarBackend(Backend):
         name = subscription.name if self._plain else flatten([subscription.name])
         return self._open(topic, lambda: _Receiver(self._client, url, name, subscription))
 
-    def _open(self, topic: Topic, connect: Callable[[], T]) -> T:
+    def _open[T](self, topic: Topic, connect: Callable[[], T]) -> T:
         with _translated_errors():
             try:
                 return connect()

@@ -84,7 +84,7 @@ def _translated_errors() -> Iterator[None]:
         raise
 
 
-def _refuse_eviction(line: "_Line", timeout: float) -> None:
+def _refuse_eviction(line: _Line, timeout: float) -> None:
     """Raise ValueError if a full server would delete whole streams, and not refuse new messages."""
     try:
         line.ask("INFO", "memory", timeout=timeout)
@@ -174,7 +174,7 @@ class _Line:
 
 
 class _Sender(Sender):
-    def __init__(self, backend: "RedisBackend", topic: Topic) -> None:
+    def __init__(self, backend: RedisBackend, topic: Topic) -> None:
         self._backend = backend
         self._topic = topic
         self._server_ms = backend.client.time()[0] * 1000

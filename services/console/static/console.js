@@ -81,6 +81,7 @@ async function refresh() {
   if (isPaused) return true;
   for (const old of panels) {
     const fresh = page.getElementById(old.id);
+    if (!fresh && old.hasAttribute("data-reloads")) location.reload(); // what it waited for has happened
     if (fresh && !fresh.isEqualNode(old) && !old.querySelector(":active, :focus-visible")) old.replaceWith(fresh);
   }
   return true;

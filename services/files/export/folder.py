@@ -42,7 +42,7 @@ def folder_warning(path: Path, form: str, topic: str) -> str:
     return ""
 
 
-def earlier_schemas(path: Path, topic: str) -> Iterator["pyarrow.Schema"]:
+def earlier_schemas(path: Path, topic: str) -> Iterator[pyarrow.Schema]:
     """Yield the schemas of the topic's other Parquet exports beside a file, in order of name."""
     for other in reversed(_others(path)):
         with suppress(ValueError, OSError, InvalidArgument):  # it is not an export
@@ -56,7 +56,7 @@ def _others(path: Path) -> list[Path]:
     return sorted(others, reverse=True)[:MAX_COMPARED]
 
 
-def parquet_schema(path: Path) -> "pyarrow.Schema":
+def parquet_schema(path: Path) -> pyarrow.Schema:
     """Return the schema of a Parquet file. Raises ValueError or OSError."""
     from ringlog.client.tables.parquet import open_parquet
 

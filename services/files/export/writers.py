@@ -270,7 +270,7 @@ def write_parquet(export: Export, out: BinaryIO) -> int:
     return count
 
 
-def _field_table(export: Export) -> "ParquetTable":
+def _field_table(export: Export) -> ParquetTable:
     from ringlog.client.consumer.replays.tables.batches import RAW_SCHEMA, has_metadata
     from ringlog.services.files.export.parquet_table import ParquetTable
 
@@ -289,7 +289,7 @@ def _field_table(export: Export) -> "ParquetTable":
     return table
 
 
-def _recent_schema(export: Export) -> "pyarrow.Schema":
+def _recent_schema(export: Export) -> pyarrow.Schema:
     """Return the columns for an empty range. A folder's readers often take its first file's."""
     from ringlog.client.consumer.replays.tables.batches import has_metadata
 
@@ -312,7 +312,7 @@ def _recent_schema(export: Export) -> "pyarrow.Schema":
     return table.schema
 
 
-def _schema_of(path: Path) -> "pyarrow.Schema":
+def _schema_of(path: Path) -> pyarrow.Schema:
     try:
         return parquet_schema(path)
     except (ValueError, OSError) as error:

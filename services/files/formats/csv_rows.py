@@ -49,6 +49,10 @@ _MAX_HEADER_CHARACTERS = 50_000
 _MAX_TITLE_LINES = 10
 _SAMPLE_ROWS = 20
 _HEADER_HINT = "remove any title, comment or second header above the header row"
+_ROW_NAMES_HINT = (
+    "if the first column has row names, as R writes them, add a cell for it to the header row "
+    "(in R: col.names=NA)"
+)
 FIRST_ROW = "first-row"
 """The value of `--columns` which says that the first row, and no other, has the names."""
 
@@ -524,6 +528,8 @@ class CsvReader:
             if name not in names
         }
         self._may_be_title &= len(names) == 1
+        if header.text and not self.columns_option and not self._may_be_title:
+            self._check_for_row_names(header.number, source)
         if header.text and not self.columns_option and self.key_field in {None, *self._added}:
             self._check_names(header.number, source)
         if self.as_json:
@@ -538,6 +544,15 @@ class CsvReader:
             self._time_column = _column(header.number, fields, self.time_field, "--timestamp-field")
         if self.key_field is not None and self.key_field not in self._added:
             self._key_column = _column(header.number, fields, self.key_field, "--key-field")
+
+    def _check_for_row_names(self, number: int, source: _Lines) -> None:
+        """Refuse a table in which every row begins with a name that has no column, as R's does."""
+        rows = self._sample(source.unread, self.separator)
+        is_one_wider = {len(row) for row in rows} == {self._width + 1}
+        has_names = 1 < len(rows) == len({row[0] for row in rows})
+        if is_one_wider and has_names and any(row[-1] for row in rows):
+            problem = "has one cell fewer than each row below it"
+            raise line_error(number, problem, f"{_ROW_NAMES_HINT}; otherwise {_HEADER_HINT}")
 
     def _check_names(self, number: int, source: _Lines) -> None:
         """Refuse a first row that may be data, or the upper row of a header."""
@@ -571,11 +586,12 @@ class CsvReader:
         # Only the row's text can carry a value whose column has no name.
         width = self._width if self.columns_option and not self.as_json else named
         if any(map(str.strip, row.cells[width:])):
+            row_names = f"; {_ROW_NAMES_HINT}" if count == named + 1 else ""
             raise line_error(
                 row.number,
                 f"has {count} columns, but the header row names {named} "
                 f"column{'' if named == 1 else 's'}",
-                f"{_HEADER_HINT}, and quote values with a {self.separator!r}",
+                f"{_HEADER_HINT}, and quote values with a {self.separator!r}{row_names}",
             )
 
 

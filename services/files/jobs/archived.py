@@ -8,14 +8,12 @@ also compare the rows. This module does no I/O.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import PurePosixPath
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ringlog.services.files.folders import uncompressed
 from ringlog.services.files.jobs import names
 from ringlog.services.files.jobs.signs import has_copied_time
 from ringlog.services.files.jobs.snapshots import Snapshot
-
-T = TypeVar("T")
 
 _SECOND_NS = 10**9
 
@@ -29,7 +27,7 @@ class Delivery(NamedTuple):
     """Whether no file of this run continues it."""
 
 
-class Deliveries(Generic[T]):
+class Deliveries[T]:
     """An index of deliveries, each with a value of the caller's.
 
     Thousands of files can share a second or a name, so each lookup has a key of its own.

@@ -40,7 +40,7 @@ class Snapshot:
         status = self.status
         return f"{status.st_size}:{status.st_mtime_ns}:{status.st_ctime_ns}:{status.st_ino}"
 
-    def is_newer_than(self, other: "Snapshot") -> bool:
+    def is_newer_than(self, other: Snapshot) -> bool:
         """Return True if it was modified later."""
         return self.status.st_mtime_ns > other.status.st_mtime_ns
 

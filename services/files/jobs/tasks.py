@@ -43,7 +43,7 @@ class Task:
     is_guessed: bool = False
     """Whether a continued delivery could be a new one that repeats the rows before `start`."""
     damage: RinglogError | None = None
-    original: "Task | None" = None
+    original: Task | None = None
     """The file that this one is a copy of. `start` is then after the rows that they share."""
 
 

@@ -151,7 +151,7 @@ def test_a_hung_worker_exits_with_an_error(wine, broker):
     (wine.folder / "app.py").write_text("import time\ndef hang(value: int): time.sleep(600)\n")
     broker.produce("t", 1)
     words = ("worker", "app:hang", "--topic", "t", "--group", "g", "--max-processing", "1s")
-    assert "cannot restart itself" in wine.ringlog(*words, status=1)
+    assert "the worker must restart" in wine.ringlog(*words, status=1)
 
 
 def test_gevent_and_celery_send(wine, broker):

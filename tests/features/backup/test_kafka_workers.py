@@ -137,7 +137,9 @@ class BareMember:
 
 def set_closed(broker, is_closed):
     with Admin(broker.address) as admin:
-        admin.alter_topic("t", {IMPORT_SOURCE: RESTORE_ORIGIN + "1" if is_closed else None})
+        admin.alter_topic(
+            "t", {IMPORT_SOURCE: RESTORE_ORIGIN + "1" if is_closed else None}, accept_loss=True
+        )
 
 
 @pytest.fixture

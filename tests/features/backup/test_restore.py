@@ -33,6 +33,7 @@ def test_records_settings_groups_and_dead_letters_come_back(site):
         work(source, 6, bad={b"1"})
         until(lambda: admin.list_dead_letters("t", "g"))
         site.now(source)
+        admin.alter_group("g", rate="500/s")
         admin.delete_records("t", 0, 1)
         admin.add_partitions("t", 3)
         fill(source.address, "t", 3, partitions=3)

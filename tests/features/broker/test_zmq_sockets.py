@@ -19,7 +19,7 @@ TIMEOUT_MS = 20_000
 
 
 def send_request(
-    socket: "zmq.Socket[bytes]", command: int, body: list[object], *frames: bytes
+    socket: zmq.Socket[bytes], command: int, body: list[object], *frames: bytes
 ) -> tuple[list[object], list[bytes]]:
     """Send a request with payload frames, and return the response body and its frames."""
     socket.send_multipart([msgspec.msgpack.encode([command, 0, 42, body]), *frames])

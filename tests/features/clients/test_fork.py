@@ -181,9 +181,10 @@ def test_child_forked_from_a_handler_exits_cleanly(address: str) -> None:
 
 
 FORKED_BY_THREADS = """
-import multiprocessing, sys, threading, time
+import multiprocessing, sys, threading, time, warnings
 from concurrent.futures import ThreadPoolExecutor, thread as executors
 from ringlog.client import BatchProducer
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 address, topic, how = sys.argv[1:]
 kept = []
 

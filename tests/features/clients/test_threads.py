@@ -29,7 +29,7 @@ def test_threads_can_poll_ack_inspect_and_close_one_consumer(address: str) -> No
         while len(seen) < 3_000:
             consumer.lag()
             consumer.health()
-            consumer.commit()
+            consumer.commit([])
         ended.append("look")
 
     threads = [threading.Thread(target=one) for one in (work, work, work, look)]

@@ -48,7 +48,7 @@ class Struct(msgspec.Struct):
 class Order:
     total: int
     model: Model | None = None
-    parent: "Order | None" = None
+    parent: Order | None = None
 
 
 class Plain:

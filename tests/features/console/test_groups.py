@@ -54,7 +54,7 @@ def test_a_stuck_group_shows_its_reason_and_members(broker, browser, admin):
 
 def test_redrive_by_reason_by_record_and_of_everything(broker, browser, admin):
     fail_records(broker.address, FAILURES)
-    page = browser.wait_for("/", "could not process 4 records").follow("See why they failed")
+    page = browser.wait_for("/", "has 4 pending dead letters").follow("See why they failed")
     assert "card declined 2" in page.text
     assert "No reason was given 1" in page.text
 

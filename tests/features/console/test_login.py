@@ -299,3 +299,27 @@ def test_command_serves_https(broker, tmp_path):
         with Browser(url, verify=ssl.create_default_context(cafile=certificate)) as web:
             assert "Hash ring" in log_in(web, broker.admin_key).text
             assert [cookie.secure for cookie in web.cookies.jar] == [True, True]
+
+
+@pytest.mark.parametrize(
+    ("address", "page"),
+    [
+        ("/topics/orders/download?format=csv&start=oldest", "/topics/orders"),
+        ("/topics/orders/download?format=csv&text=x", "/topics/orders/search"),
+        ("/topics/orders/records/0/0?download=1", "/topics/orders/records/0/0"),
+    ],
+)
+def test_a_login_on_the_way_to_a_download_ends_on_a_page(broker, web, address, page):
+    with BatchProducer(broker.address, credentials=broker.admin_key) as producer:
+        producer.send("orders", b"x")
+    shown = log_in(web, broker.admin_key, address)
+    assert shown.url.path == page
+    assert "Nothing has been downloaded yet" in shown.text
+
+
+def test_a_user_who_may_only_write_is_told_that_the_record_was_sent(broker, web):
+    log_in(web, broker.add_user("shop", "write", topic="orders"))
+    page = web.open("/topics/orders/send").submit(value="x")
+    assert page.status == 200
+    assert "Sent a record to orders-0 at offset 0" in page.text
+    assert "Not allowed" not in page.text

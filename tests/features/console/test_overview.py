@@ -127,7 +127,7 @@ def test_top_prints_the_overview_once_without_a_terminal(broker, admin, capsys):
     fail_records(broker.address, {b"one": "no", b"two": "no"})
     assert main(["top", "-b", broker.address, "--interval", "0.5"]) == 0
     shown = capsys.readouterr().out
-    assert "Group billing could not process 2 records of orders" in shown
+    assert "Group billing has 2 pending dead letters of orders" in shown
     assert re.search(rf"{broker.address} +up +100%", shown)
     assert re.search(r"orders +2 +2 ", shown)
     assert re.search(r"billing +no consumers +0 +0", shown)

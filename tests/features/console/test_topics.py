@@ -38,7 +38,7 @@ def test_create_change_grow_and_delete_a_topic(browser, admin):
 
     settings = page.follow("Settings")
     admin.alter_topic("audit", {"segment.ms": 5000})  # by someone else, while the form is open
-    loss = "this change deletes the oldest records beyond 4 KiB in each partition"
+    loss = "retention would delete the oldest records beyond 4KiB in each partition"
     changes = {"retention.ms": "", "retention.bytes": "4096", "segment.ms": ""}
     settings.submit(accepted=loss, **changes)
     assert set(admin.describe_topic("audit").overrides) == {"retention.bytes", "segment.ms"}

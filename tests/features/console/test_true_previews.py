@@ -51,22 +51,11 @@ def test_a_group_is_paused_reset_and_resumed(broker, browser, admin):
         page = form.submit(reason="bad release")
         assert admin.describe_group("billing").pause.reason == "bad release"
         assert not page.links("Pause")
-        preview = browser.open("/groups/billing/reset", topic="orders", to="earliest")
+        preview = browser.wait_for("/groups/billing/reset?topic=orders&to=earliest", "Reset to")
         assert 'name="force"' not in preview.html
-        until(lambda: "Reset group billing" in preview.submit().text)
+        assert "Reset group billing" in preview.submit().text
         assert page.follow("Resume").submit().links("Pause")
         assert admin.describe_group("billing").pause is None
-
-
-@pytest.mark.parametrize("level", [12, 13])
-def test_a_pause_says_when_it_rules_out_a_rollback(broker, admin, browser_for, monkeypatch, level):
-    admin.reset_group("billing", "orders", "earliest", create=True)
-    monkeypatch.setattr(broker.core._context.registry, "_feature_level", level)
-    with console_for(broker.address) as url, browser_for(url) as browser:
-        form = browser.open("/groups/billing/pause")
-        assert ("can no longer be rolled back" in form.text) == (level == 12)
-        assert "Paused group" in form.submit().text
-    assert admin.cluster_status().feature_level == 13
 
 
 def test_a_compacted_topic_can_be_forced_to_grow(broker, browser, admin):
@@ -171,7 +160,7 @@ def test_rejections_are_one_type_and_no_redrive_is_offered_that_must_fail(broker
     assert "RejectRecord 3" in page.follow("Redrive these").text
     admin.delete_group("billing")
     preview = page.follow("Redrive all")
-    assert re.findall(r'<option value="(\w+)"', preview.html) == ["all"]
+    assert re.findall(r'name="receivers" value="(\w+)" required', preview.html) == ["all"]
     assert not preview.submit(receivers="all").links("Redrive all")
 
 
@@ -211,10 +200,10 @@ def test_a_change_of_compaction_says_what_it_deletes(browser, admin):
         assert admin.describe_topic("orders").config["cleanup.policy"] != changes["cleanup.policy"]
         (loss,) = re.findall(r'name="accepted" value="([^"]*)"', asked.html)
         assert "Set " in asked.submit(accepted=loss, **changes).text
-        return loss.removeprefix("this change deletes ")
+        return loss
 
     turned_on = save({"cleanup.policy": "compact"})
-    assert turned_on == "every record that has a later one with the same key"
+    assert turned_on == "compaction would delete all but the newest record of each key"
     turned_off = save({"cleanup.policy": "delete", "retention.ms": "30d"})
-    assert turned_off == "the records older than 30d, even the latest of a key"
+    assert "the records older than 30d, even the latest of a key" in turned_off
     assert "Set " in browser.open("/topics/orders/settings").submit(**{"retention.ms": "90d"}).text

@@ -111,7 +111,7 @@ def test_only_bad_records_use_attempts(broker, clients, mode):
 def test_any_error_that_follows_some_records_is_blamed_on_them(broker, error):
     table = refusing({5, 150}, error)
     fill(broker, 300)
-    work_off(broker, table, 100)
+    work_off(broker, table, 100, max_pause_ms=50, pause_on_outage=False)
     assert dead_letters(broker).keys() == {5, 150}
     assert len(table.rows) == 298
     table.assert_keys_in_order()
@@ -173,7 +173,7 @@ def test_retry_later_postpones_the_whole_batch(broker):
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-def test_an_outage_pauses_and_keeps_the_order(broker, mode):
+def test_a_batch_waits_whole_and_keeps_the_order(broker, mode):
     def check(_):
         if table.rows and not is_back.is_set():
             raise ConnectionError("refused")
@@ -183,8 +183,8 @@ def test_an_outage_pauses_and_keeps_the_order(broker, mode):
     fill(broker, 300)
     with running(broker, table, 100, max_attempts=1, group_mode=mode) as consumer:
         until(lambda: len(table.sizes) > 5)
-        until(lambda: "paused" in consumer.health().why)
-        assert set(table.sizes[2:]) == {1}
+        until(lambda: "slowed down" in consumer.health().why)
+        assert min(table.sizes[2:]) > 1
         is_back.set()
         until(lambda: len(table.rows) == 300)
     assert sorted(table.rows) == list(range(300))
@@ -202,7 +202,7 @@ def test_an_outage_of_no_known_kind_pauses_after_one_search(broker, caplog):
     fill(broker, 300)
     work_off(broker, table, 128, max_attempts=4, retry_order="continue")
     assert sorted(table.rows) == list(range(300))
-    assert caplog.text.count("has paused") == 1
+    assert caplog.text.count("has slowed down") == 1
 
 
 def test_a_pause_ends_if_every_record_is_bad(broker):

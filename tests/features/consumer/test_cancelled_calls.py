@@ -109,11 +109,11 @@ def test_commit_interrupted_by_close_reports_unconfirmed_acks(
 ) -> None:
     with broker_with_topic(tmp_path, records=1) as address:
         consumer = member(address)
-        read(consumer, bool)
+        records = read(consumer, bool)
     waits = threading.Event()
     monkeypatch.setattr(consumer._in_group("").core, "is_flushed", lambda _: waits.set())
     with ThreadPoolExecutor() as pool, consumer:
-        commit = pool.submit(consumer.commit)
+        commit = pool.submit(consumer.commit, records)
         assert waits.wait(TIMEOUT_S)
         consumer.close(0)
         with pytest.raises(ClientClosed, match="some acknowledgements are not confirmed"):

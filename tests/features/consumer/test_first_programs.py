@@ -94,7 +94,7 @@ def test_closing_without_any_answer_warns(broker, member, caplog, answer, iterat
             ):
                 tx.ack(consumer, record)
         elif answer != "none":
-            consumer.commit({TopicPartition("t", 0): 1} if answer == "offsets" else None)
+            consumer.commit({TopicPartition("t", 0): 1} if answer == "offsets" else [record])
     assert caplog.text.count("acknowledged none of its records") == (answer == "none")
 
 

@@ -261,8 +261,9 @@ def test_unacked_records_between_gaps_do_not_fill_the_ledger(broker):
     gaps.create(broker.address, [[key for n in range(count) for key in ("x", str(n))]])
     gaps.compact(broker.address)
     with member(broker.address, ack_policy="commit") as consumer:
-        assert len(read(consumer, count + 1)) == count + 1
-        consumer.commit()
+        records = read(consumer, count + 1)
+        assert len(records) == count + 1
+        consumer.commit(records)
     assert gaps.finished(broker.address, end=2 * count).lag == 0
 
 

@@ -49,9 +49,10 @@ def test_pattern_skips_dead_letter_topics_and_ends_at_the_next_subscription(brok
         consumer.reject(read(consumer, 1)[0])
         until(lambda: admin.describe_group("billing").partitions[0].parked)
         make_topic(address, "refunds", 1)
-        assert places(read(consumer, 1)) == [("refunds", 0, 0)]
+        records = read(consumer, 1)
+        assert places(records) == [("refunds", 0, 0)]
         assert admin.describe_group("billing").members[0].topics == ("orders", "refunds")
-        consumer.commit()
+        consumer.commit(records)
         consumer.subscribe("orders")
         assert consumer.poll(0.3) == []
         until(lambda: admin.describe_group("billing").members[0].topics == ("orders",))

@@ -14,7 +14,11 @@ import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BadRecords, RejectRecord, RetryLater
 from ringlog.client.errors import TooManyDeadLetters
-from ringlog.client.group.failures.dead_letter_log import WINDOW_MS, DeadLetterLog
+from ringlog.client.group.failures.causes import Cause
+from ringlog.client.group.failures.failed_call import FailedCall, Source
+from ringlog.client.group.failures.failure_log import WINDOW_MS, FailureLog
+from ringlog.client.group.failures.policy import Action, Verdict
+from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 from tests.features.worker.test_worker import Shop
 from tests.fixtures.clients import consumer_of, make_topic, read
@@ -143,10 +147,11 @@ def test_a_flood_is_summarized(clients, broker, caplog, settings):
 
 
 def test_each_minute_has_its_own_entries_and_summary(caplog):
-    log = DeadLetterLog()
+    log = FailureLog()
+    call = FailedCall([Record(topic="t")], Source.NACK, Cause.BAD_DATA, "no", error=KeyError())
     for now_ms in (0, WINDOW_MS + 1):
         for _ in range(7):
-            log.note_last_attempt(Record(topic="t"), "no", KeyError())
+            log.note(call, Verdict(Action.ATTEMPT), GroupSettings(max_attempts=1), now_ms)
         log.step(now_ms)
         log.step(now_ms + WINDOW_MS)
     assert [one.levelname for one in caplog.records] == (["ERROR"] * 5 + ["WARNING"]) * 2

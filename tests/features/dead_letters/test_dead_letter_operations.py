@@ -39,7 +39,7 @@ def test_other_groups_ack_records_redriven_for_one_group(broker, admin, clients,
     strict = {"value_deserializer": "json", "deserialization_errors": "dead-letter"}
     with clients.consumer(broker.address, "t", group_id="h", group_mode=group_mode, **strict) as h:
         records = read(h, 3)
-        h.commit()
+        h.commit(records)
     assert sorted(one.offset for one in records) == [0, 1, 4]
     (progress,) = admin.describe_group("h").partitions
     assert (progress.committed, progress.parked) == (5, 0)

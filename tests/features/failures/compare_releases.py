@@ -34,7 +34,8 @@ from tests.unit.broker.groups.group_broker import GROUP, TOPIC, group_broker, re
 
 COUNT = 120
 BATCH = 40
-GIVE_UP_S = 1_200
+GIVE_UP_S = 400
+"""Added to the length of an outage. A record that always has an outage error waits for longer."""
 ERRORS = {"refused": ConnectionError, "unknown": RuntimeError, "value": ValueError}
 STATUSES = ("404", "422", "429", "503")
 OUTAGES = {  # the number of records, the seconds between two of them, and the outage's seconds
@@ -109,7 +110,7 @@ class Trial(World):
             first_key_count=self._run_length,
             sent_at_s=lambda at: at * gap_s,
             names_records="named" in form,
-            patience_s=LONG_RUN_GIVE_UP_S if self._run_length else GIVE_UP_S,
+            patience_s=LONG_RUN_GIVE_UP_S if self._run_length else self._down_s + GIVE_UP_S,
         )
         super().__init__(loop, scenario)
         self._fault = fault
@@ -204,7 +205,7 @@ def regressions(new, old):
     for name in ("healthy dead letters", "healthy unfinished"):
         if new[name] != old[name]:
             return [name] if new[name] > old[name] else []
-    # Jitter and the phase of the probes change calls and times a little.
+    # Jitter changes calls and times a little.
     limits = {name: 1.1 * value + 5 for name, value in old.items()}
     limits["out of order"] = old["out of order"]
     return [name for name in new if new[name] > limits[name]]

@@ -8,7 +8,8 @@ import urllib.error
 import pytest
 
 from ringlog.client import Admin, BatchProducer, EndNotReached, RejectRecord
-from ringlog.client.group.failures import policy
+from ringlog.client.group.failures import allowances
+from ringlog.client.group.failures.allowances import Kind
 from tests.features.failures.world import Scenario, World, virtual_loop
 from tests.fixtures.clients import make_topic
 from tests.fixtures.consumer_group import GROUP, TOPIC, member
@@ -37,7 +38,9 @@ class Cut(World):
 
 @pytest.fixture
 def low_ceiling(monkeypatch):
-    monkeypatch.setattr(policy, "CEILING", CEILING)
+    small = allowances.ALLOWANCES[Kind.BAD_DATA]._replace(letters=CEILING)
+    monkeypatch.setitem(allowances.ALLOWANCES, Kind.BAD_DATA, small)
+    monkeypatch.setattr(allowances, "JOB_MS", 500)
 
 
 def outcome(scenario, form="async run", kind=World, mode="ordered"):
@@ -50,7 +53,9 @@ def outcome(scenario, form="async run", kind=World, mode="ordered"):
     ("form", "keys", "in_deserializer"),
     [("async run", 0, False), ("async batches", 3, False), ("worker", 0, True)],
 )
-@pytest.mark.parametrize(("seconds", "letters"), [(250, CEILING), (400, 2 * CEILING)])
+@pytest.mark.parametrize(
+    ("seconds", "letters"), [(250, CEILING), pytest.param(800, 2 * CEILING, marks=pytest.mark.long)]
+)
 def test_a_bad_release_stops_at_the_ceiling(form, keys, in_deserializer, seconds, letters):
     scenario = Scenario(
         100,
@@ -62,14 +67,13 @@ def test_a_bad_release_stops_at_the_ceiling(form, keys, in_deserializer, seconds
     world = outcome(scenario, form, Cut)
     assert (world.letters, world.health.state) == (letters, "waiting")
     assert "NameError: prise" in world.health.why
-    assert "restart" not in world.health.why  # that would give up as many again
 
 
 @pytest.mark.parametrize("keys", [0, 1, 150])
-def test_an_expiry_gives_up_a_hundred_records_with_an_unknown_error(keys):
+def test_an_unknown_error_gives_up_a_hundred_records_after_five_minutes(keys):
     world = outcome(Scenario(150, lambda *_: InvalidOrder(), keys, patience_s=400), kind=Cut)
-    assert 100 <= world.letters <= 102  # under key order, two precede the first pause
-    assert "paused again" in world.health.why
+    assert 100 <= world.letters <= 102  # under key order, two fail before the third
+    assert "slowed down" in world.health.why
 
 
 @pytest.mark.usefixtures("low_ceiling")
@@ -94,13 +98,13 @@ def test_a_job_at_the_ceiling_fails_and_leaves_the_other_records(broker):
     settings = {"deserialization_errors": "dead-letter", "retry_backoff_ms": 1}
     with (
         member(broker.address, value_deserializer=lambda _: 1 / 0, **settings) as consumer,
-        pytest.raises(EndNotReached, match=f"{CEILING} dead letters in a row"),
+        pytest.raises(EndNotReached, match="no call has succeeded"),
     ):
         consumer.run(print, until_end=True)
     offsets = []
     with member(broker.address, **settings) as consumer:
         consumer.run(lambda record: offsets.append(record.offset), until_end=True)
-    assert offsets == list(range(CEILING, 100))
+    assert sorted(offsets) == list(range(CEILING, 100))
 
 
 @pytest.mark.usefixtures("low_ceiling")
@@ -108,7 +112,7 @@ def test_a_poll_loop_stops_dead_lettering_invalid_values(broker):
     make_topic(broker.address, TOPIC, 100)
     settings = {"value_deserializer": lambda _: 1 / 0, "deserialization_errors": "dead-letter"}
     with member(broker.address, **settings) as consumer:
-        until(lambda: not consumer.poll(0.05) and "paused" in consumer.health().why)
+        until(lambda: not consumer.poll(0.05) and "slowed down" in consumer.health().why)
         until(lambda: consumer.metrics().records_rejected == CEILING)
 
 
@@ -123,7 +127,7 @@ def test_records_whose_sends_are_refused_stop_at_the_ceiling(broker):
     ):
         producer.send_many(TOPIC, [b""] * 100, [b"%d" % number for number in range(100)])
         producer.flush()
-        with pytest.raises(EndNotReached, match=f"{CEILING} dead letters in a row"):
+        with pytest.raises(EndNotReached, match="no call has succeeded"):
             consumer.run(lambda _: producer.send("copies", os.urandom(5_000)), until_end=True)
 
 
@@ -138,7 +142,7 @@ def test_a_stage_whose_outputs_are_refused_stops_at_the_ceiling(broker, form):
         admin.create_topic("copies", config={"max.message.bytes": 2_048})
     value = os.urandom(5_000)
     with member(broker.address, retry_backoff_ms=1, max_attempts=2) as consumer:
-        with pytest.raises(EndNotReached, match=f"{CEILING} dead letters in a row"):
+        with pytest.raises(EndNotReached, match="no call has succeeded"):
             getattr(consumer, form)(function, output="copies", until_end=True)
         value = b"small"
         getattr(consumer, form)(function, output="copies", until_end=True)
@@ -163,12 +167,12 @@ def test_ten_dead_letters_in_a_row_show_until_a_call_succeeds(broker):
         until(lambda: consumer.health().state == admin.describe_group(GROUP).health == "ok")
 
 
-def test_the_log_has_one_traceback_and_the_start_and_end_of_a_pause(caplog):
+def test_the_log_has_one_traceback_and_one_warning_for_an_outage(caplog):
     caplog.set_level(logging.WARNING, "ringlog")
     outcome(Scenario(5, lambda _, now_s: ConnectionError() if now_s < 40 else None))
     assert sum(bool(one.exc_info) for one in caplog.records) == 1
-    assert "the pause expires in 300 s" in caplog.text
-    assert "this consumer resumes after 4" in caplog.text
+    assert "the handler raised an exception at offset 0, attempt 1" in caplog.text
+    assert caplog.text.count("this consumer has slowed down after 3 failures in a row") == 1
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,7 @@
 """The errors that real client libraries raise are told apart."""
 
+import importlib
+import json
 import socket
 import sqlite3
 import threading
@@ -22,6 +24,20 @@ class Answers(BaseHTTPRequestHandler):
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
+
+    def do_POST(self):
+        """Begin a stream, and end it with the error that the path names."""
+        self.rfile.read(int(self.headers["Content-Length"]))
+        name = self.path.split("/")[1]
+        data = json.dumps({"type": "error", "error": {"type": name, "code": name, "message": "no"}})
+        self.send_response(200)
+        self.send_header("Content-Type", "text/event-stream")
+        self.end_headers()
+        self.wfile.write(f"event: error\ndata: {data}\n\n".encode())
+
+    def do_CONNECT(self):
+        """Refuse a tunnel, with the port as the status."""
+        self.send_error(int(self.path.partition(":")[2]))
 
     def log_message(self, *_):
         pass
@@ -46,6 +62,7 @@ def cause_in(call, *arguments, **options):
 def test_boto3(url):
     import boto3
     from botocore.config import Config
+    from botocore.retries.standard import ThrottledRetryableChecker
 
     s3 = boto3.client(
         "s3",
@@ -58,6 +75,12 @@ def test_boto3(url):
     expected = {
         "503-SlowDown": Cause.UNREACHABLE,
         "400-ThrottlingException": Cause.UNREACHABLE,
+        **{
+            f"400-{code}": Cause.UNREACHABLE
+            for code in ThrottledRetryableChecker._THROTTLED_ERROR_CODES
+        },
+        "400-UnrecognizedClientException": Cause.UNREACHABLE,
+        "400-RequestExpired": Cause.UNREACHABLE,
         "400-ExpiredToken": Cause.UNREACHABLE,
         "400-EntityTooLarge": Cause.INVALID_REQUEST,
         "404-NoSuchKey": Cause.UNKNOWN,
@@ -88,6 +111,36 @@ def test_httpx2(url):
         with socket.create_server(("127.0.0.1", 0)) as silent:
             address = f"http://127.0.0.1:{silent.getsockname()[1]}"
             assert cause_in(client.get, address, timeout=0.01) is Cause.UNREACHABLE
+
+
+@pytest.mark.parametrize("name", ["httpx", "httpx2"])
+def test_a_proxy_that_refuses_a_tunnel(url, name):
+    with importlib.import_module(name).Client(proxy=url, trust_env=False) as client:
+        assert cause_in(client.get, "https://127.0.0.1:503") is Cause.UNREACHABLE
+        assert cause_in(client.get, "https://127.0.0.1:403") is Cause.UNKNOWN
+
+
+@pytest.mark.parametrize(
+    ("library", "name", "cause"),
+    [
+        ("anthropic", "overloaded_error", Cause.UNREACHABLE),
+        ("anthropic", "rate_limit_error", Cause.UNREACHABLE),
+        ("anthropic", "invalid_request_error", Cause.UNKNOWN),
+        ("openai", "server_overloaded", Cause.UNREACHABLE),
+        ("openai", "rate_limit_exceeded", Cause.UNREACHABLE),
+        ("openai", "invalid_request", Cause.UNKNOWN),
+    ],
+)
+def test_an_error_inside_a_models_stream(url, library, name, cause):
+    import httpx2
+
+    module = importlib.import_module(library)
+    options = {"base_url": f"{url}/{name}", "api_key": "a", "max_retries": 0}
+    request = {"model": "m", "max_tokens": 1, "messages": [], "stream": True}
+    with module.Client(http_client=httpx2.Client(trust_env=False), **options) as client:
+        calls = client.messages if library == "anthropic" else client.chat.completions
+        with calls.create(**request) as stream:
+            assert cause_in(list, stream) is cause
 
 
 def test_grpc():

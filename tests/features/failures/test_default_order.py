@@ -8,7 +8,7 @@ from ringlog.client import Admin, BatchProducer, Consumer, TooManyDeadLetters
 from ringlog.client.consumer.handlers.call_ends import CallEnds
 from ringlog.client.errors import GroupSettingsDiffer
 from ringlog.client.group.acks.in_flight_blocks import PartitionDeliveries
-from ringlog.client.group.failures.delays import KnownOffsets
+from ringlog.client.group.failures.hurrying import KnownOffsets
 from tests.features.failures.test_long_outages import outcome
 from tests.features.failures.test_scenarios import Declined, always
 from tests.features.failures.variants import BOTH_FORMS
@@ -91,15 +91,15 @@ def test_a_record_that_waiting_cures_brings_the_backoff_back():
     assert times_s[-1] - times_s[0] > 2.5
 
 
-@pytest.mark.parametrize(("error", "bad", "seconds"), [(Declined, 60, 70), (TimeoutError, 5, 330)])
+@pytest.mark.parametrize(("error", "bad", "seconds"), [(Declined, 60, 70), (TimeoutError, 5, 50)])
 def test_a_key_that_always_fails_drains(error, bad, seconds):
-    """Each record would otherwise take 3.5 s, or five minutes."""
+    """Each record would otherwise take 3.5 s, or the whole of `max_pause_ms`."""
 
     def sent_at_s(number):
         return max(0, number - bad) * seconds / 200
 
     fields = {"first_key_count": bad, "sent_at_s": sent_at_s, "patience_s": seconds + 15}
-    settings = {"pause_after_failures": 1_000}
+    settings = {"pause_after_failures": 1_000, "max_pause_ms": 30_000}
     scenario = Scenario(bad + 200, always(range(bad), error), 10, settings=settings, **fields)
     assert outcome(scenario, "async run").dead == list(range(bad))
 

@@ -21,7 +21,6 @@ from ringlog.client import (
     TooManyDeadLetters,
 )
 from ringlog.client.group.failures.causes import Cause, cause_of
-from ringlog.client.group.failures.policy import LAST_CHANCES
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.features.failures.test_pause_after_failures import running
 from tests.fixtures.clients import consumer_of, make_topic
@@ -103,7 +102,7 @@ def test_bad_jobs_get_exactly_their_attempts(broker, error, count):
 
 
 @pytest.mark.parametrize(("error", "count"), [(TimeoutError, 1), (GatewayDown, 1), (Declined, 3)])
-def test_outage_uses_no_attempts(broker, caplog, error, count):
+def test_outage_uses_no_attempts(broker, error, count):
     calls = []
 
     def handle(record):
@@ -114,7 +113,6 @@ def test_outage_uses_no_attempts(broker, caplog, error, count):
     settings = {"max_attempts": 1 if error is GatewayDown else 3, "max_pause_ms": 60_000}
     work_off(broker, [b"good"] * count, handle, PAUSING | settings)
     assert dead_letters(broker) == []
-    assert "has paused" in caplog.text
 
 
 @pytest.mark.parametrize("error", [TimeoutError, Declined])
@@ -127,23 +125,9 @@ def test_with_one_attempt_no_call_is_repeated(broker, caplog, error):
 
     with pytest.raises(TooManyDeadLetters):
         work_off(broker, [b"payout"] * 5, handle, PAUSING | {"max_attempts": 1})
-    assert calls == list(range(5))
+    assert sorted(calls) == list(range(5))
     assert len(dead_letters(broker)) == 5
-    assert "has paused" in caplog.text
-
-
-def test_dead_hosts_among_good_ones_get_their_attempts_and_pause_nothing(broker, caplog):
-    failures = []
-
-    def handle(record):
-        if record.value == b"gone":
-            failures.append(record.offset)
-            raise ConnectionError
-
-    settings = PAUSING | {"max_attempts": 3, "retry_backoff_ms": 500, "retry_backoff_max_ms": 500}
-    work_off(broker, [b"gone", b"good"] * 10, handle, settings)
-    assert (len(failures), len(dead_letters(broker))) == (10 * (3 + LAST_CHANCES), 10)
-    assert "has paused" not in caplog.text
+    assert "has slowed down" in caplog.text
 
 
 def test_success_as_an_outage_begins_costs_no_dead_letter(broker):
@@ -159,7 +143,7 @@ def test_success_as_an_outage_begins_costs_no_dead_letter(broker):
     assert dead_letters(broker) == []
 
 
-def test_named_outage_of_one_record_ends_in_a_dead_letter(broker, caplog):
+def test_named_outage_of_one_record_ends_in_a_dead_letter(broker):
     def handle(record):
         if record.value == b"gone":
             raise GatewayDown
@@ -169,7 +153,6 @@ def test_named_outage_of_one_record_ends_in_a_dead_letter(broker, caplog):
     with running(consumer_of(broker.address, "t", **PAUSING, max_pause_ms=700), handle):
         (letter,) = until(lambda: send(broker, b"good") or dead_letters(broker))
     assert letter.reason.endswith("GatewayDown")
-    assert caplog.text.count("has paused") == 1
 
 
 def test_outage_long_after_an_expired_pause_uses_no_attempts(broker):

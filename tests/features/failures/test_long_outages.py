@@ -1,127 +1,91 @@
-"""Outages that outlast a pause, runs of HTTP errors, and rate limits."""
+"""Long outages, runs of HTTP errors, and rate limits."""
 
 import email.utils
 import sqlite3
 import time
 import urllib.error
 from contextlib import closing
-from dataclasses import replace
 
 import httpx
 import pytest
 import redis
 
 from ringlog.client import InvalidArgument
-from ringlog.client.group import config
 from ringlog.client.group.failures.causes import Cause, cause_of, diagnose
-from tests.features.failures.test_scenarios import always, down, http, refused
+from tests.features.failures.test_scenarios import always, down, http
 from tests.features.failures.variants import BOTH_FORMS, RUN_IN_GATE, long
 from tests.features.failures.world import Scenario, World, virtual_loop, worker_settings
 
-SCALED = {"default_pause_ms": 10_000}
-"""As if the default were 10 s, because each simulated minute costs CPU time."""
-
 
 def outcome(scenario, form, mode="ordered", kind=World):
-    settings = dict(scenario.settings)
-    default_ms = settings.pop("default_pause_ms", config.MAX_PAUSE_MS)
-    scenario = replace(scenario, settings=settings)
-    with virtual_loop(1) as loop, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(config, "MAX_PAUSE_MS", default_ms)
+    with virtual_loop(1) as loop:
         loop.delays_ms = (5,)
         return kind(loop, scenario).run(form, mode)
 
 
-@pytest.mark.parametrize(
-    ("limit", "down_s"), [(SCALED, 120), pytest.param({}, 3_600, marks=pytest.mark.long)]
-)
+@pytest.mark.parametrize("down_s", [120, pytest.param(3_500, marks=pytest.mark.long)])
 @pytest.mark.parametrize(
     ("form", "mode", "error", "settings", "most_dead"),
     [
         ("run", "ordered", ConnectionError, {}, 0),
         ("async batches", "ordered", http(503), {}, 0),
-        ("async run", "shared", ConnectionError, {"max_attempts": 2}, 40),
-        ("async run", "ordered", ConnectionError, {"max_attempts": 1}, 90),
+        ("async run", "shared", ConnectionError, {"max_attempts": 2}, 0),
+        ("async run", "ordered", ConnectionError, {"max_attempts": 1}, 45),
     ],
 )
-def test_an_outage_of_twelve_pauses(form, mode, error, settings, most_dead, limit, down_s):
-    scenario = Scenario(
-        120, down(down_s, error), 10, settings=limit | settings, patience_s=down_s + 150
-    )
+def test_an_outage_of_up_to_an_hour(form, mode, error, settings, most_dead, down_s):
+    scenario = Scenario(120, down(down_s, error), 10, settings=settings, patience_s=down_s + 150)
     world = outcome(scenario, form, mode)
     assert len(world.dead) <= most_dead
     assert mode == "shared" or world.out_of_order == []
 
 
 def test_a_worker_outlasts_five_minutes():
-    assert outcome(Scenario(15, down(320)), "worker").dead == []
+    assert outcome(Scenario(15, down(320), patience_s=360), "worker").dead == []
 
 
 @pytest.mark.parametrize(
-    ("form", "settings"),
-    [("batches", {"pause_on_outage": False}), ("async run", {"max_pause_ms": 300_000})],
+    ("form", "settings"), [("batches", {"pause_on_outage": False}), ("async run", {})]
 )
-def test_a_limited_pause_expires_and_logs_the_setting(form, settings, caplog):
-    world = outcome(Scenario(15, down(3_600), settings=settings), form)
+def test_after_max_pause_ms_no_allowance_is_left_to_wait_for(form, settings):
+    world = outcome(Scenario(15, down(3_600), settings=settings | {"max_pause_ms": 30_000}), form)
     assert len(world.dead) == 15
-    assert world.ended_s > 300
-    assert "leave out max_pause_ms" in caplog.text
-
-
-@BOTH_FORMS
-@pytest.mark.parametrize(("count", "seconds"), [(10, 22), (20, 42)])
-def test_a_run_with_only_dead_webhooks_ends(form, count, seconds):
-    scenario = Scenario(count, always(range(count), refused), settings=SCALED, patience_s=seconds)
-    assert len(outcome(scenario, form).dead) == count
-
-
-@BOTH_FORMS
-def test_a_long_run_of_dead_webhooks_is_passed_at_a_steady_rate(form):
-    """With one key, no probe can reach the good records. Doubling pauses would take 1,023 s."""
-    settings = {"default_pause_ms": 1_000}
-    scenario = Scenario(105, always(range(100), refused), 1, settings=settings, patience_s=90)
-    assert outcome(scenario, form).stored == list(range(100, 105))
+    assert 30 < world.ended_s < 200
 
 
 @BOTH_FORMS
 @pytest.mark.parametrize("status", [400, 409, 422])
-def test_a_few_invalid_records_at_the_end_get_their_quick_attempts(form, status):
-    scenario = Scenario(20, always(range(10, 20), http(status)), patience_s=8)
-    assert outcome(scenario, form).dead == list(range(10, 20))
+def test_invalid_requests_at_the_end_wait_for_half_a_minute(form, status):
+    scenario = Scenario(20, always(range(10, 20), http(status)), patience_s=70)
+    world = outcome(scenario, form)
+    assert world.dead == list(range(10, 20))
+    assert world.ended_s > 30
 
 
 @BOTH_FORMS
-def test_dozens_of_missing_pages_get_only_one_pause(form):
-    scenario = Scenario(40, always(range(40), http(404)), settings=SCALED, patience_s=22)
-    assert len(outcome(scenario, form).dead) == 40
-
-
-@BOTH_FORMS
-def test_a_relapse_after_a_long_outage_is_not_blamed_on_the_probes(form):
+def test_a_relapse_costs_no_record(form):
     class Relapsing(World):
         def _store(self, records, is_batch):
             if self.stored and self.now_s < 55:
                 raise ConnectionError
             super()._store(records, is_batch)
 
-    scenario = Scenario(40, down(15), settings=SCALED)
-    assert outcome(scenario, form, kind=Relapsing).dead == []
+    assert outcome(Scenario(40, down(15)), form, kind=Relapsing).dead == []
 
 
 @BOTH_FORMS
 @pytest.mark.parametrize(("status", "count"), [(404, 100), (404, 5), (400, 100), (422, 11)])
-def test_an_unbroken_run_of_http_errors_pauses(form, status, count):
+def test_an_unbroken_run_of_http_errors_waits(form, status, count):
     assert outcome(Scenario(count, down(20, http(status))), form).dead == []
 
 
 @BOTH_FORMS
-@pytest.mark.parametrize(("status", "count"), [(503, 1), long(429, 2), (404, 3), long(422, 11)])
-def test_a_short_backoff_pauses_too(form, status, count, caplog):
-    scenario = Scenario(count, down(20, http(status)), settings={"retry_backoff_ms": 20})
+@pytest.mark.parametrize(("status", "count"), [(503, 3), long(429, 3), (404, 3), long(422, 11)])
+def test_a_short_backoff_shortens_no_wait(form, status, count, caplog):
+    scenario = Scenario(count, down(20, http(status)), settings={"retry_backoff_ms": 100})
     assert outcome(scenario, form).dead == []
-    pauses = [one for one in caplog.messages if "has paused" in one]
-    assert pauses
-    assert all("max_pause_ms in a test" in one for one in pauses)
+    (warning,) = [one for one in caplog.messages if "has slowed down" in one]
+    assert "max_pause_ms in a test" in warning
 
 
 @RUN_IN_GATE
@@ -148,7 +112,7 @@ def rate_limited(period_s, status=429, headers=None):
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 @pytest.mark.parametrize(
     ("limit", "calls", "seconds"),
-    [((1,), 10, 6), ((1, 503), 13, 8), ((30,), 42, 135), ((20, 429, {"Retry-After": "20"}), 7, 62)],
+    [((1,), 25, 6), ((1, 503), 25, 8), ((30,), 46, 135), ((20, 429, {"Retry-After": "20"}), 7, 62)],
 )
 def test_a_rate_limit_does_not_split_batches(limit, calls, seconds, mode):
     scenario = Scenario(2_000, down(0), keys=10)
@@ -159,7 +123,7 @@ def test_a_rate_limit_does_not_split_batches(limit, calls, seconds, mode):
     assert mode == "shared" or world.out_of_order == []
 
 
-def test_the_first_probes_after_a_429_are_the_whole_batch():
+def test_a_batch_waits_whole():
     world = outcome(Scenario(20, down(10, http(429))), "async batches")
     assert world.failures == dict.fromkeys(range(20), world.calls - 1)
 
@@ -173,7 +137,7 @@ def test_a_bad_row_is_found_under_a_rate_limit(form, status):
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-@pytest.mark.parametrize(("error", "seconds"), [(TimeoutError, 5), (http(429), 90)])
+@pytest.mark.parametrize(("error", "seconds"), [(TimeoutError, 200), (http(429), 300)])
 def test_a_batch_that_fails_for_its_size_gets_through(error, seconds, mode):
     class Small(World):
         def _store(self, records, is_batch):
@@ -200,7 +164,9 @@ def test_an_extreme_retry_after_neither_hangs_nor_spins(form, header):
     def busy():
         return urllib.error.HTTPError("/", 503, "", {"Retry-After": header}, None)
 
-    world = outcome(Scenario(20, down(5, busy), settings=SCALED, patience_s=20), form)
+    world = outcome(
+        Scenario(20, down(5, busy), settings={"max_pause_ms": 10_000}, patience_s=20), form
+    )
     assert world.dead == []
     assert world.calls < 30
 
@@ -226,9 +192,9 @@ def test_a_database_that_cannot_write_is_unreachable():
     assert cause_of(redis.ResponseError("WRONGTYPE"), ()) is Cause.UNKNOWN
 
 
-def test_a_paused_consumer_decodes_no_more_large_records_than_a_working_one():
+def test_the_read_ahead_of_large_records_is_limited():
     class Large(World):
-        padding = b" " * 5_000
+        padding = b" " * 9_000
         furthest = 0
 
         def _deserialize(self, data):
@@ -246,29 +212,10 @@ def test_a_paused_consumer_decodes_no_more_large_records_than_a_working_one():
                 raise ConnectionError
             super()._store(records, is_batch)
 
-    world = outcome(Scenario(1_500, down(0), in_deserializer=True), "async run", kind=Large)
-    assert 0 < world.furthest < 1_000
+    world = outcome(Scenario(2_500, down(0), in_deserializer=True), "async run", kind=Large)
+    assert 0 < world.furthest < 2_000
 
 
 def test_the_workers_flag_needs_a_pause():
     with pytest.raises(InvalidArgument, match="--pause-on has no effect"):
         worker_settings({"pause_on": [OSError], "max_pause_ms": 0})
-
-
-@pytest.mark.parametrize(("down_s", "notes"), [(40, 0), (80, 1)])
-def test_a_pause_of_a_minute_suspects_a_dead_connection(caplog, down_s, notes):
-    reports = []
-
-    class Watched(World):
-        def start(self, consumer, form):
-            self.watched = consumer
-            return super().start(consumer, form)
-
-        def _store(self, records, is_batch):
-            reports.append(self.watched.health().why)
-            return super()._store(records, is_batch)
-
-    outcome(Scenario(5, down(down_s, refused), 5), "async run", kind=Watched)
-    assert caplog.text.count("may hold a dead connection") == notes
-    assert any("--lifespan" in why for why in reports) == bool(notes)
-    assert "dead connection" not in reports[-1]

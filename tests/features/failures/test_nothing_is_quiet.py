@@ -104,18 +104,18 @@ def test_a_cancelled_wait_leaves_later_jobs_to_other_members(tmp_path):
 @pytest.mark.parametrize(
     ("page", "name", "source", "target"),
     [
-        ("groups", "print_labels", "parcels", "labels"),
-        ("workers", "invoices", "orders", "invoices"),
+        ("reference/outputs", "print_labels", "parcels", "labels"),
+        ("guides/workers", "invoices", "orders", "invoices"),
     ],
 )
 def test_the_guides_handlers_that_send_lose_nothing_on_a_full_disk(
     tmp_path, page, name, source, target
 ):
-    guide = (ROOT / f"docs/guides/{page}.md").read_text()
+    guide = (ROOT / f"docs/{page}.md").read_text()
     program = re.search(rf"# {name}\.py\n(.*?)```", guide, re.DOTALL)[1]
     (tmp_path / f"{name}.py").write_text(program)
     words = [sys.executable, f"{name}.py"]
-    if page == "workers":
+    if page == "guides/workers":
         words = command(*re.search(r"\$ ringlog (worker invoices:.*) 2>", guide)[1].split())
     data = tmp_path / "data"
     log = tmp_path / "log"

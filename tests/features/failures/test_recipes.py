@@ -7,10 +7,9 @@ from functools import partial
 import pytest
 
 from ringlog.client import Admin, Consumer
-from tests.features.failures.test_far_probes import GOOD, UntilGoodPass, behind_a_run
 from tests.features.failures.test_long_outages import outcome
-from tests.features.failures.test_scenarios import Declined, always, down, either, http, refused
-from tests.features.failures.variants import BATCHES_IN_GATE, BOTH_FORMS, RUN_IN_GATE, long
+from tests.features.failures.test_scenarios import Declined, down, either, http, refused
+from tests.features.failures.variants import BATCHES_IN_GATE, RUN_IN_GATE, long
 from tests.features.failures.world import Scenario
 from tests.fixtures.clients import make_topic
 from tests.repo.source_tree import ROOT
@@ -30,21 +29,15 @@ DATABASE, HOSTS, MUST_END = map(settings_of, RECIPES)
 @RUN_IN_GATE
 @pytest.mark.parametrize("only", [None, long(range(0, 60, 5))], ids=["all", "a fifth"])
 def test_a_database_outage_costs_no_record_and_no_order(form, only):
-    scenario = Scenario(60, down(360, refused, only=only), 7, settings=DATABASE, patience_s=420)
+    scenario = Scenario(60, down(360, refused, only=only), 7, settings=DATABASE, patience_s=460)
     world = outcome(scenario, form)
     assert (world.dead, world.out_of_order) == ([], [])
-
-
-@BOTH_FORMS
-def test_another_error_does_not_pause_the_database_recipe(form):
-    scenario = Scenario(10, always(range(5, 10), Declined), 7, settings=DATABASE, patience_s=10)
-    assert outcome(scenario, form).dead == list(range(5, 10))
 
 
 @BATCHES_IN_GATE
 def test_a_record_that_keeps_timing_out_holds_up_its_key(form):
     error = down(400, TimeoutError, only=[0])
-    world = outcome(Scenario(6, error, 2, settings=DATABASE, patience_s=450), form)
+    world = outcome(Scenario(6, error, 2, settings=DATABASE, patience_s=510), form)
     assert world.stored == [1, 3, 5, 0, 2, 4]
 
 
@@ -53,17 +46,6 @@ def test_hosts_get_five_minutes(form):
     error = either(down(400, refused, only=[5, 25]), down(240, refused, only=[15]))
     world = outcome(Scenario(30, error, 30, settings=HOSTS, concurrency=8, patience_s=700), form)
     assert (world.dead, world.stored[-1]) == ([5, 25], 15)
-
-
-@BATCHES_IN_GATE
-@pytest.mark.parametrize(("length", "seconds"), [(3_000, 25), long(12_000, 610)])
-@pytest.mark.timeout(600)
-def test_healthy_hosts_get_past_a_run(form, length, seconds, monkeypatch):
-    # Splitting takes two calls for each record, in which no virtual time passes.
-    monkeypatch.setattr("tests.property.virtual_loop.MAX_BUSY_ITERATIONS", 10 * length)
-    error = always(range(length), refused)
-    scenario = behind_a_run(error, length, settings=HOSTS, concurrency=8, patience_s=seconds)
-    assert len(outcome(scenario, form, kind=UntilGoodPass).stored) == GOOD
 
 
 @RUN_IN_GATE

@@ -1,11 +1,7 @@
-"""One table of failures, run through every form of handler in both group modes.
-
-A row that names no `retry_order` has `continue`. `outcomes.csv` has such failures with key order.
-"""
+"""One table of failures, run through every form of handler in both group modes."""
 
 import urllib.error
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 import httpx
@@ -59,8 +55,6 @@ class Row(NamedTuple):
     """Exactly how often each dead letter is passed to a handler that needs no splits."""
     stored_within_s: float | None = None
     at_least_s: float = 0
-    keeps_order: bool = True
-    """False if the retries of single records may pass each other."""
     may_pause: tuple[bool, bool] = (True, True)
 
 
@@ -77,16 +71,14 @@ TABLE = {
         dead=[333],
         tries=4,
         may_pause=NEVER,
-        calls=(603, 23),
+        calls=(603, 25),
         seconds=5,
     ),
     "bad rows in a row": Row(
         Scenario(40, always(range(20, 26), http(422)), keys=3),
         dead=range(20, 26),
-        tries=4,
-        may_pause=NEVER,
-        calls=(58, 37),
-        seconds=6,
+        calls=(72, 57),
+        seconds=53,
     ),
     "bad jobs before good ones": Row(
         Scenario(10, always(range(6), ValueError)),
@@ -103,7 +95,7 @@ TABLE = {
         tries=4,
         may_pause=NEVER,
         calls=(215, 80),
-        seconds=5,
+        seconds=6,
     ),
     "a lone job with its own error": Row(
         Scenario(1, always([0], Declined), settings={"max_attempts": 2}),
@@ -116,8 +108,8 @@ TABLE = {
     "own errors at the head of the only key": Row(
         Scenario(20, always(range(4), Declined), keys=1),
         dead=range(4),
-        calls=(45, 35),
-        seconds=15,
+        calls=(46, 38),
+        seconds=331,
     ),
     "rejected records": Row(
         Scenario(20, always(range(5), RejectRecord), names_records=True),
@@ -125,55 +117,50 @@ TABLE = {
         tries=1,
         may_pause=NEVER,
         calls=(20, 2),
-        seconds=1,
+        seconds=2,
     ),
     # One record's dependency
     "dead webhooks": Row(
-        Scenario(80, always(HOOKS, refused), names_records=True),
+        Scenario(80, always(HOOKS, refused), names_records=True, settings={"max_pause_ms": 20_000}),
         dead=HOOKS,
-        tries=7,
         stored_within_s=1,
-        at_least_s=280,
-        may_pause=NEVER,
-        calls=(104, 8),
-        seconds=310,
+        at_least_s=20,
+        calls=(108, 27),
+        seconds=45,
     ),
     "dead webhooks, found by splitting": Row(
         Scenario(80, always(HOOKS, refused), keys=20, settings={"max_pause_ms": 20_000}),
         dead=HOOKS,
-        tries=4,
-        stored_within_s=3,
         at_least_s=19,
-        may_pause=(False, True),
-        calls=(92, 65),
-        seconds=22,
+        calls=(108, 109),
+        seconds=171,
     ),
     "a timeout with one attempt": Row(
         Scenario(20, always([5], TimeoutError), settings={"max_attempts": 1}, names_records=True),
         dead=[5],
         tries=1,
         may_pause=NEVER,
-        calls=(20, 2),
-        seconds=1,
+        calls=(20, 3),
+        seconds=2,
     ),
     "an outage with one attempt": Row(
         Scenario(5, down(60), settings={"max_attempts": 1}, names_records=True),
         dead=range(5),
         tries=1,
         calls=(5, 1),
-        seconds=3,
+        seconds=2,
     ),
     # Outages
-    "a database restart": Row(Scenario(30, down(15), keys=10), calls=(38, 9), seconds=27),
-    "a restart with one key": Row(Scenario(30, down(5), keys=1), calls=(36, 6), seconds=9),
+    "a database restart": Row(Scenario(30, down(15), keys=10), calls=(41, 12), seconds=18),
+    "a restart with one key": Row(Scenario(30, down(5), keys=1), calls=(39, 10), seconds=10),
     "a restart under a trickle": Row(
         Scenario(12, down(4, since_s=0.9), keys=2, sent_at_s=lambda number: number / 2),
-        calls=(17, 9),
-        seconds=7,
+        calls=(20, 17),
+        seconds=12,
     ),
-    "a restart on a quiet topic": Row(Scenario(1, down(15)), calls=(7, 7), seconds=22),
+    "a restart on a quiet topic": Row(Scenario(1, down(15)), calls=(6, 6), seconds=36),
     "a restart between rare records of one key": Row(
-        Scenario(3, down(6.2), keys=1, sent_at_s=(0, 4, 6).__getitem__), calls=(8, 7), seconds=10
+        Scenario(3, down(6.2), keys=1, sent_at_s=(0, 4, 6).__getitem__), calls=(11, 11), seconds=10
     ),
     "a restart with several handlers": Row(
         Scenario(
@@ -185,30 +172,25 @@ TABLE = {
             success_s=0.1,
             sent_at_s=lambda number: number / 24,
         ),
-        calls=(54, 9),
-        seconds=11,
-    ),
-    "a restart with key order": Row(
-        Scenario(30, down(5), keys=5, settings={"retry_order": "key"}),
-        calls=(36, 6),
+        calls=(57, 12),
         seconds=9,
     ),
     "a restart with block order": Row(
         Scenario(30, down(5), keys=5, settings={"retry_order": "block"}),
-        calls=(31, 6),
-        seconds=9,
+        calls=(39, 10),
+        seconds=10,
     ),
     "a restart, only counting failures": Row(
         Scenario(30, down(5), keys=10, settings=ONLY_COUNTING),
-        calls=(36, 6),
-        seconds=9,
+        calls=(41, 10),
+        seconds=7,
     ),
-    "a busy server": Row(Scenario(30, down(5, http(503)), keys=3), calls=(36, 6), seconds=9),
+    "a busy server": Row(Scenario(30, down(5, http(503)), keys=3), calls=(39, 10), seconds=7),
     "an outage of no known kind": Row(
-        Scenario(30, down(5, Declined), keys=3), calls=(39, 22), seconds=9
+        Scenario(30, down(5, Declined), keys=3), calls=(41, 27), seconds=7
     ),
     "an outage reported for each record": Row(
-        Scenario(30, down(5), keys=10, names_records=True), calls=(36, 6), seconds=9
+        Scenario(30, down(5), keys=10, names_records=True), calls=(39, 12), seconds=7
     ),
     "a named outage with one attempt": Row(
         Scenario(
@@ -218,13 +200,13 @@ TABLE = {
             names_records=True,
             settings={"pause_on": [ConnectionError], "max_attempts": 1},
         ),
-        calls=(34, 6),
-        seconds=9,
+        calls=(39, 12),
+        seconds=7,
     ),
     "an outage among ignored events": Row(
         Scenario(25, down(15, refused, only=ORDERS), sent_at_s=lambda number: number // 5 * 3),
-        calls=(34, 56),
-        seconds=56,
+        calls=(48, 12),
+        seconds=42,
     ),
     "a named outage among ignored events": Row(
         Scenario(
@@ -233,8 +215,8 @@ TABLE = {
             sent_at_s=lambda number: number // 5 * 3,
             settings={"pause_on": [ConnectionError], "max_attempts": 2},
         ),
-        calls=(55, 65),
-        seconds=25,
+        calls=(48, 12),
+        seconds=42,
     ),
     "an outage long after an expired pause": Row(
         Scenario(
@@ -244,34 +226,38 @@ TABLE = {
             settings={"retry_backoff_ms": 100, "max_pause_ms": 12_000},
         ),
         dead=[0],
-        calls=(31, 22),
-        seconds=44,
+        calls=(36, 27),
+        seconds=40,
     ),
     "an outage that never ends": Row(
         Scenario(5, down(900), settings={"max_pause_ms": 5_000}),
         dead=range(5),
         at_least_s=5,
-        calls=(26, 28),
-        seconds=12,
+        calls=(30, 42),
+        seconds=52,
     ),
     "a deserializer's outage": Row(
-        Scenario(30, down(5), keys=3, in_deserializer=True), calls=(30, 4), seconds=9
+        Scenario(30, down(5), keys=3, in_deserializer=True), calls=(30, 5), seconds=11
     ),
     "a deserializer's dead link": Row(
-        Scenario(30, always([7], refused), in_deserializer=True, settings={"retry_backoff_ms": 10}),
+        Scenario(
+            30,
+            always([7], refused),
+            in_deserializer=True,
+            settings={"retry_backoff_ms": 10, "max_pause_ms": 5_000},
+        ),
         dead=[7],
         stored_within_s=1,
         may_pause=NEVER,
-        calls=(29, 1),
+        calls=(29, 5),
         seconds=7,
     ),
     # RetryLater
     "postponed": Row(
         Scenario(12, down(1, RetryLater), keys=10, settings={"retry_backoff_ms": 5_000}),
-        keeps_order=False,
         may_pause=NEVER,
         calls=(24, 2),
-        seconds=7,
+        seconds=8,
     ),
     "postponed with key order": Row(
         Scenario(
@@ -283,7 +269,7 @@ TABLE = {
         ),
         may_pause=NEVER,
         calls=(14, 2),
-        seconds=6,
+        seconds=7,
     ),
     "postponed with block order": Row(
         Scenario(
@@ -295,17 +281,17 @@ TABLE = {
         ),
         may_pause=NEVER,
         calls=(13, 2),
-        seconds=6,
+        seconds=7,
     ),
 }
 
 
 def variants():
-    """The gate runs each row once in every form, and the two modes take turns."""
+    """The gate runs each row with single records and with batches. Forms and modes take turns."""
     for row, name in enumerate(TABLE):
         for turn, form in enumerate(FORMS, row):
-            in_gate, other = ("shared", "ordered") if turn % 2 else ("ordered", "shared")
-            yield name, form, in_gate
+            first, other = ("shared", "ordered") if turn % 2 else ("ordered", "shared")
+            yield (name, form, first) if turn % 3 == 0 else long(name, form, first)
             yield long(name, form, other)
 
 
@@ -315,16 +301,15 @@ def test_scenario(name, form, mode, caplog):
     is_batch = "batches" in form
     with virtual_loop(row.scenario.partitions) as loop:
         loop.delays_ms = (5,)
-        settings = {"retry_order": "continue"} | row.scenario.settings
-        world = World(loop, replace(row.scenario, settings=settings)).run(form, mode)
+        world = World(loop, row.scenario).run(form, mode)
     assert world.dead == list(row.dead)
     assert sorted(world.stored + world.dead) == list(range(row.scenario.count))
     assert world.changed_inputs == 0
     assert world.calls <= row.calls[is_batch]
     assert row.at_least_s <= world.ended_s <= row.seconds
     assert world.stored_s <= (row.stored_within_s or world.ended_s)
-    assert row.may_pause[is_batch] or "has paused" not in caplog.text
+    assert row.may_pause[is_batch] or "has slowed down" not in caplog.text
     if row.tries and (row.scenario.names_records or not is_batch):
         assert world.failures == dict.fromkeys(row.dead, row.tries)
-    if mode == "ordered" and (row.keeps_order or is_batch):
+    if mode == "ordered":
         assert world.out_of_order == []

@@ -2,7 +2,6 @@
 
 import asyncio
 import functools
-import random
 
 import asyncpg
 import django.db
@@ -40,26 +39,10 @@ def test_a_bug_starts_no_pause(form, error):
     assert len(outcome(Scenario(60, down(60, error), patience_s=8), form).dead) == 60
 
 
-def test_an_error_of_no_known_kind_gets_one_pause():
-    world = outcome(Scenario(60, down(3_600, Declined)))
+def test_an_error_of_no_known_kind_waits_for_five_minutes():
+    world = outcome(Scenario(60, down(3_600, Declined), patience_s=400))
     assert len(world.dead) == 60
-    assert 300 < world.ended_s < 320
-
-
-def test_a_consumer_whose_calls_mostly_succeed_is_not_paused(caplog):
-    failing = set(random.Random(1).sample(range(100, 3_000), 600)) | set(range(0, 100, 10))
-
-    def error(number, _now_s):
-        return failing.remove(number) or TimeoutError() if number in failing else None
-
-    assert outcome(Scenario(3_000, error)).dead == []
-    assert "has paused" not in caplog.text
-
-
-def test_a_first_connection_error_gets_the_first_slow_delay():
-    errors = [ConnectionError(), LookupError(), LookupError()]
-    scenario = Scenario(2, lambda at, _: errors.pop() if errors and not at else None, patience_s=9)
-    assert outcome(scenario).stored == [1, 0]
+    assert 300 < world.ended_s < 380
 
 
 def mysql_error(driver, number):
@@ -95,40 +78,28 @@ def test_postgresql_errors_are_judged_by_their_sqlstate(state, cause):
 @pytest.mark.parametrize(
     ("settings", "times_s"),
     [
-        ({}, [0, 5, 45, 285, 290, 295, 300]),
-        ({"retry_backoff_ms": 50}, [0, 0.5, 4.5, 28.5, 29, 29.5, 30]),
-        ({"max_pause_ms": 57_000}, [0, 1, 9, 57]),
-        ({"retry_backoff_max_ms": 6_000}, [0, 5, 11, 17, 22, 27, 32]),
+        ({}, [0, 0.1, 0.5, 2.1, 8.5, 34.1, 64.1]),
+        ({"retry_backoff_ms": 50}, [0, 0.01, 0.05, 0.21, 0.85, 3.4, 6.4]),
+        ({"retry_backoff_max_ms": 6_000}, [0, 0.1, 0.5, 2.1, 8.1, 14.1, 20.1]),
     ],
 )
-def test_times_of_slow_retries(settings, times_s):
+def test_times_of_a_waiting_records_retries(settings, times_s):
     calls = []
 
     def error(number, now_s):
-        return None if number else calls.append(now_s) or ConnectionError()
+        if number:
+            return None
+        calls.append(now_s)
+        return ConnectionError() if len(calls) < len(times_s) else None
 
-    outcome(Scenario(2, error, settings=settings))
+    with virtual_loop(1) as loop:
+        loop.delays_ms = (1,)
+        World(loop, Scenario(2, error, settings=settings)).run("async run", "ordered")
     assert calls == pytest.approx(times_s, abs=0.3)
 
 
-@pytest.mark.parametrize("locked_s", [18, 23, 28, 33])
-def test_calls_that_wait_for_a_lock_keep_their_order_in_a_pause(locked_s):
-    class Locked(World):
-        def start(self, consumer, _form):
-            return asyncio.create_task(consumer.run(self.handle))
-
-        async def handle(self, record):
-            if self.calls >= 3:  # the pause has begun
-                await asyncio.sleep(min(5, locked_s + 0.1 - self.now_s))
-            self._store([record], is_batch=False)
-
-    with virtual_loop(1) as loop:
-        scenario = Scenario(12, down(locked_s, Declined), 1, settings={"retry_order": "continue"})
-        assert Locked(loop, scenario).run("async run", "ordered").stored == list(range(12))
-
-
 def test_a_deserializer_that_never_connects_fails_the_run_in_the_end():
-    settings = {"deserialization_errors": "fail", "retry_backoff_ms": 10}
+    settings = {"deserialization_errors": "fail", "retry_backoff_ms": 10, "max_pause_ms": 5_000}
     with pytest.raises(DeserializationFailed) as raised:
         outcome(Scenario(3, always([1], ConnectionError), in_deserializer=True, settings=settings))
     assert raised.value.record.attempt == 4

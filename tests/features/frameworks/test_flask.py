@@ -1,4 +1,4 @@
-"""In Flask, a handler's call is a request and a transaction."""
+"""In Flask, a handler's call is a request, and the handler commits."""
 
 import asyncio
 import gc
@@ -14,7 +14,9 @@ from flask import Flask, g
 from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 
-from ringlog.client import Admin, AsyncConsumer, RejectRecord
+from ringlog.client import Admin, AsyncConsumer, InvalidArgument, RejectRecord
+from ringlog.idempotency import MemoryStore, idempotent
+from ringlog.testing import run_worker
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
@@ -96,8 +98,9 @@ def insert(connection, number):
         ("flush", "batches"),
     ],
 )
+@pytest.mark.parametrize("commits", [True, False])
 @each_database
-def test_a_call_is_committed_if_it_returns_and_else_rolled_back(broker, shop, way, how):
+def test_the_handler_commits_and_the_rest_is_rolled_back(broker, shop, way, how, commits):
     scoped = scoped_session(sessionmaker(shop.engine))
     shop.app.teardown_appcontext(lambda _: scoped.remove())
     shop.app.teardown_appcontext(lambda _: "db" in g and g.db.close())
@@ -122,10 +125,58 @@ def test_a_call_is_committed_if_it_returns_and_else_rolled_back(broker, shop, wa
             session.flush()
         if record.offset == 1:
             raise RejectRecord("the card was declined")
+        if commits or record.offset == 0:
+            (g.db if way == "g" else session).commit()
 
-    assert run(broker, handle, 3, how=how) == [1]
+    if commits:
+        assert run(broker, handle, 3, how=how) == [1]
+    else:
+        with pytest.raises(InvalidArgument, match=r"(?s)uncommitted.*commit\(\).*rollback\(\)"):
+            run(broker, handle, 3, how=how)
     assert seen == [[], [0], [0]]
-    assert shop.stored() == [0, 2]
+    assert shop.stored() == ([0, 2] if commits else [0])
+
+
+@pytest.mark.parametrize("driver", ["sqlite", "psycopg", PSYCOPG2])
+def test_reading_needs_no_commit(broker, shop):
+    def handle(record):
+        shop.session.add(item := shop.Item(n=record.offset))
+        shop.session.commit()
+        item.sold = item.sold
+        g.db.cursor().execute("SELECT * FROM item")
+
+    assert shop.session.query(shop.Item).count() == 0
+    with closing(shop.connect()) as g.db:
+        assert run(broker, handle, 2) == []
+    assert shop.stored() == [0, 1]
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+@each_database
+def test_the_callers_uncommitted_writes_are_refused_and_kept(broker, shop, is_flushed):
+    shop.session.add(shop.Item(n=100))
+    if is_flushed:
+        shop.session.flush()
+    with pytest.raises(InvalidArgument, match="the caller of run"):
+        run(broker, print, 1)
+    assert shop.stored() == []
+    shop.session.commit()
+    assert shop.stored() == [100]
+
+
+@pytest.mark.parametrize("owner", ["idempotent", "output", None])
+def test_who_commits_in_a_worker(shop, owner):
+    def handle(number: int):
+        shop.session.add(shop.Item(n=number))
+
+    if owner == "idempotent":
+        run_worker(idempotent(MemoryStore(), name="add")(handle), [1, 2])
+    elif owner == "output":
+        run_worker(handle, [1, 2], output="out")
+    else:
+        with pytest.raises(InvalidArgument, match="uncommitted writes"):
+            run_worker(handle, [1, 2])
+    assert shop.stored() == ([1, 2] if owner else [])
 
 
 @pytest.mark.parametrize("how", ["blocking", "async", "batches", "batches that commit"])
@@ -136,7 +187,7 @@ def test_a_call_that_nacks_is_rolled_back(broker, shop, how):
             consumer.nack(record, delay_ms=0)
             if how == "batches that commit":
                 shop.session.rollback()
-        elif how == "batches that commit":
+        elif how != "batches":
             shop.session.commit()
         shop.session.query(shop.Item).count()
 
@@ -153,7 +204,11 @@ def test_a_call_that_nacks_is_rolled_back(broker, shop, how):
             if how == "blocking":
                 consumer.run(handle, until_end=True)
             else:
-                consumer.run_batches(lambda batch: list(map(handle, batch)), until_end=True)
+                output = "out" if how == "batches" else None  # ringlog commits those batches
+                make_topic(broker.address, "out")
+                consumer.run_batches(
+                    lambda batch: list(map(handle, batch)), until_end=True, output=output
+                )
     assert sorted(shop.stored()) == [0, 1, 2]
 
 
@@ -189,6 +244,7 @@ def test_one_tasks_failure_keeps_anothers_row(broker, shop):
         shop.session.add(shop.Item(n=record.offset))
         await together.wait()
         assert record.offset
+        shop.session.commit()
 
     assert run(broker, handle, 2, 2, "async") == [0]
     assert shop.stored() == [1]
@@ -197,20 +253,25 @@ def test_one_tasks_failure_keeps_anothers_row(broker, shop):
 @pytest.mark.parametrize("concurrency", [1, 3])
 @each_database
 def test_a_failed_commit_fails_only_its_record(broker, shop, concurrency):
+    def handle(record):
+        shop.session.add(shop.Item(n=record.offset))
+        shop.session.commit()
+
     shop.session.add(shop.Item(n=2))
     shop.session.commit()
-    assert run(broker, lambda one: shop.session.add(shop.Item(n=one.offset)), 6, concurrency) == [2]
+    assert run(broker, handle, 6, concurrency) == [2]
     assert shop.stored() == list(range(6))
 
 
 @each_database
 def test_the_callers_writes_and_objects(broker, shop):
     shop.session.add(item := shop.Item(n=100))
-    shop.session.flush()
+    shop.session.commit()
 
     def handle(record):
         item.sold += 10**record.offset
         assert record.offset % 2
+        Session.object_session(item).commit()
 
     assert run(broker, handle, 4) == [0, 2]
     assert shop.stored(shop.Item.sold) == [1010]
@@ -221,6 +282,7 @@ def test_the_callers_connection_is_kept_until_it_breaks(broker, shop):
     shop.app.teardown_appcontext(lambda _: "db" in g and g.db.close())
     g.db = first = shop.connect()
     insert(first, 100)
+    first.commit()
     is_first = []
 
     def handle(record):
@@ -231,6 +293,7 @@ def test_the_callers_connection_is_kept_until_it_breaks(broker, shop):
         if record.offset == 2:
             g.db.close()
         assert record.offset % 2
+        g.db.commit()
 
     assert run(broker, handle, 4) == [0, 2]
     assert is_first == [True, True, True, False]
@@ -242,6 +305,7 @@ def test_a_session_on_the_callers_connection_keeps_the_callers_transaction(broke
         session.query(shop.Item).count()
         session.add(shop.Item(n=record.offset))
         assert record.offset != 1
+        session.commit()
 
     with shop.engine.begin() as connection, Session(connection) as session:
         assert run(broker, handle, 3) == [1]
@@ -294,6 +358,7 @@ def test_a_swallowed_error_is_no_success(broker, shop, errors):
         insert(shop.session.connection().connection, record.offset)
         with suppress(sa.exc.DataError):
             shop.session.execute(sa.text(f"SELECT 1 / {record.offset}"))
+            shop.session.commit()
 
     assert run(broker, handle, 2) == [0]
     assert shop.stored() == [1]
@@ -321,6 +386,7 @@ def test_a_result_that_still_streams_fails_its_record(broker, shop, driver, erro
             assert not fails
         else:
             assert len(list(stream)) == 8
+            shop.session.commit()
 
     assert run(broker, handle, 3) == [1]
     assert shop.stored() == [0, 2]

@@ -112,7 +112,7 @@ def test_djangos_worker_goes_on_after_a_restart_of_the_database(mysite, postgres
         postgres.stop()
         with BatchProducer(broker.address) as producer:
             producer.send("users", b"1")
-        until(lambda: "has paused" in mysite.output("worker"))
+        until(lambda: "OperationalError" in mysite.output("worker"))
         postgres.start()
         until(lambda: mysite.output("worker").count("welcome anna") == 2)
 
@@ -159,7 +159,7 @@ def test_flasks_worker_goes_on_after_a_duplicate_and_a_restart(tmp_path, postgre
         until(lambda: query(url, "SELECT count(*) FROM subscriber") == [2])
         postgres.stop()
         producer.send("sign-ups", "cora@example.com")
-        until(lambda: "has paused" in project.output())
+        until(lambda: "OperationalError" in project.output())
         postgres.start()
         until(lambda: query(url, "SELECT count(*) FROM subscriber") == [3])
     assert "AssertionError" not in project.output()

@@ -20,6 +20,7 @@ from tests.fixtures.consumer_group import (
     read,
     wait_for_group,
 )
+from tests.fixtures.waiting import until
 
 ZERO, ONE = TopicPartition(TOPIC, 0), TopicPartition(TOPIC, 1)
 
@@ -96,8 +97,9 @@ def test_forward_commit_preserves_acks_and_nacks_of_later_records(tmp_path: Path
         consumer.ack(records[2])
         consumer.ack(records[3])
         consumer.commit({ZERO: 1})
-        assert [(one.offset, one.attempt) for one in take(consumer, 1)] == [(1, 2)]
-        consumer.commit()
+        (retry,) = take(consumer, 1)
+        assert (retry.offset, retry.attempt) == (1, 2)
+        consumer.commit([retry])
         assert consumer.committed(*ZERO) == 4
 
 
@@ -105,10 +107,10 @@ def test_health_reports_offsets_left_unacked_by_a_seek_or_commit(tmp_path: Path)
     with broker_with_topic(tmp_path, records=4) as address, member(address) as consumer:
         consumer.ack(consumer.poll(60, max_records=1)[0])
         consumer.seek(*ZERO, 3)
-        assert take(consumer, 1)[0].offset == 3
-        consumer.commit({})  # only waits until the ack is stored
-        assert "skipped offset 1," in consumer.health().why
-        consumer.commit()
+        (record,) = take(consumer, 1)
+        assert record.offset == 3
+        until(lambda: "skipped offset 1," in consumer.health().why)
+        consumer.commit([record])
         assert (consumer.committed(*ZERO), consumer.health().state) == (4, "ok")
         consumer.commit({ZERO: 2})
         assert "skipped offset 2," in consumer.health().why
@@ -117,9 +119,9 @@ def test_health_reports_offsets_left_unacked_by_a_seek_or_commit(tmp_path: Path)
 def test_poll_after_iteration_does_not_commit_undelivered_records(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, records=20) as address, member(address) as consumer:
         records = iter(consumer)
-        assert [next(records).offset for _ in range(3)] == [0, 1, 2]
-        assert consumer.poll(60, max_records=1)[0].offset == 3
-        consumer.commit()
+        received = [next(records) for _ in range(3)] + consumer.poll(60, max_records=1)
+        assert [one.offset for one in received] == [0, 1, 2, 3]
+        consumer.commit(received)
         assert consumer.committed(*ZERO) == 4
 
 
@@ -128,7 +130,7 @@ def test_commit_after_seeking_back_stops_at_the_seek_offset(tmp_path: Path) -> N
         records = take(consumer, 6)
         consumer.seek(*ZERO, 3)
         assert not consumer.ack(records[3])
-        consumer.commit()
+        consumer.commit(records)
         assert consumer.committed(*ZERO) == 3
 
 
@@ -179,10 +181,12 @@ def test_auto_ack_of_a_poll_does_not_apply_to_records_redelivered_by_iteration(
     ):
         assert len(consumer.poll(60)) == 9
         consumer.seek(*ZERO, 0)
-        first = next(iter(consumer))
-        assert (first.offset, consumer.poll(60, max_records=1)[0].offset) == (0, 1)
+        records = iter(consumer)
+        first = next(records)
+        (second,) = consumer.poll(60, max_records=1)
+        assert (first.offset, second.offset) == (0, 1)
         assert consumer.ack(first)
-        consumer.commit()
+        consumer.commit([second])
         assert consumer.committed(*ZERO) == 2
 
 
@@ -194,8 +198,9 @@ def test_consumer_does_not_wait_for_the_delay_of_an_obsolete_retry(
         broker_with_topic(tmp_path, records=3) as address,
         member(address, retry_order=order) as consumer,
     ):
-        consumer.nack(take(consumer, 3)[1], delay_ms=600_000)
-        consumer.commit()
+        records = take(consumer, 3)
+        consumer.nack(records[1], delay_ms=600_000)
+        consumer.commit(records)
         if order == "block":
             with Admin(address) as admin:
                 admin.delete_records(*ZERO, 2)

@@ -33,11 +33,11 @@ def test_partition_moves_only_when_its_delivered_records_are_committed(
     monkeypatch.setattr("ringlog.client.group.member.REVOKE_TIMEOUT_MS", 1)
     make_topic(broker.address, TOPIC, 10, partitions=2)
     with clients.consumer(broker.address, TOPIC, group_id=GROUP) as first:
-        read(first, 10)
+        records = read(first, 10)
         with clients.consumer(broker.address, TOPIC, group_id=GROUP) as second:
             until(lambda: len(first.assignment) == 1)
             assert (second.poll(0.3), second.assignment) == ([], set())
-            assert first.commit() == []
+            assert first.commit(records) == []
             fill(broker.address, TOPIC, 2, partitions=2)
             assert read(second, 1)[0].offset == 5
 
@@ -45,10 +45,10 @@ def test_partition_moves_only_when_its_delivered_records_are_committed(
 def test_commit_returns_the_partition_that_moved_after_max_processing_ms(broker, clients):
     make_topic(broker.address, TOPIC, 10, partitions=2)
     with clients.consumer(broker.address, TOPIC, group_id=GROUP, max_processing_ms=200) as first:
-        read(first, 10)
+        records = read(first, 10)
         with clients.consumer(broker.address, TOPIC, group_id=GROUP) as second:
             assert [record.offset for record in read(second, 5)] == [0, 1, 2, 3, 4]
-            assert first.commit() == list(second.assignment)
+            assert first.commit(records) == list(second.assignment)
             assert first.commit() == []
 
 

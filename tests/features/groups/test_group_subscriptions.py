@@ -79,7 +79,7 @@ def test_shared_mode_refuses_to_commit_explicit_offsets(tmp_path: Path) -> None:
         member(address, group_mode="shared") as consumer,
     ):
         take(consumer, 3)
-        with pytest.raises(errors.InvalidArgument, match=r"commit\(\) without .* reset_group"):
+        with pytest.raises(errors.InvalidArgument, match=r"commit\(records\).* reset_group"):
             consumer.commit({TopicPartition(TOPIC, 0): 3})
         assert consumer.committed(TOPIC, 0) == 0
 
@@ -127,9 +127,9 @@ def test_run_uses_full_concurrency_after_another_member_crashed(tmp_path: Path, 
             together.wait()
             consumer.close()
 
-    with broker_with_topic(tmp_path, records=5) as address:
+    with broker_with_topic(tmp_path, records=6) as address:
         with pytest.raises(ZeroDivisionError), member(address, group_mode=mode) as consumer:
-            _ = len(take(consumer, 5)) / 0
+            _ = len(take(consumer, 6)) / 0
         with member(address) as consumer:
             consumer.run(handle, concurrency=4)
     assert not together.broken
@@ -197,7 +197,7 @@ def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
                 assert sorted((one.offset, one.attempt) for one in records) == [
                     (offset, 1) for offset in range(1, 6)
                 ]
-                second.commit()
+                second.commit(records)
                 wait_for_group(address, lambda group: not group.lag)
             (letter,) = admin.list_dead_letters(TOPIC, GROUP)
             assert "value_deserializer has been running for more than 1200 ms" in letter.reason

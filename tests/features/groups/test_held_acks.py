@@ -1,16 +1,15 @@
 """`run` acks a record only when its call has finished, and what the call has sent is stored."""
 
 import asyncio
-import queue
 import random
 import signal
 import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from contextvars import copy_context
 from functools import partial
-from multiprocessing.pool import ThreadPool
 
 import pytest
 
@@ -21,11 +20,12 @@ from ringlog.client import (
     BatchProducer,
     Consumer,
     DeliveryFailed,
+    InvalidArgument,
     RinglogError,
-    TooManyDeadLetters,
 )
 from ringlog.client.group.acks import held_acks
 from ringlog.client.group.failures import causes
+from ringlog.client.runtime import stray_sends
 from ringlog.idempotency import MemoryStore, idempotent
 from ringlog.tools.launch.broker_process import BrokerProcess
 from tests.fixtures.broker import InProcessBroker
@@ -126,16 +126,15 @@ def test_an_async_idempotent_handler_commits_its_id_after_its_sends(broker, admi
 def test_refused_sends_are_judged_as_the_handlers_errors_and_not_as_nacks(
     broker, admin, producer, monkeypatch, caplog
 ):
-    # As an error of no known kind, which starts a pause only if a handler has raised it.
+    # As an error of no known kind, which makes records wait. A nack without an error would not.
     monkeypatch.setattr(causes, "_DATA_ERRORS", ())
 
     def forward(_record):
         producer.send("out", "0", timestamp_ms=YEAR_2200_MS)
 
-    with Consumer("in", **settings_of(broker, max_attempts=1, max_pause_ms=1)) as consumer:
-        with pytest.raises(TooManyDeadLetters):
-            consumer.run(forward, until_end=True)
-        assert "consecutive failures" in caplog.text
+    with ThreadPoolExecutor(1) as pool, Consumer("in", **settings_of(broker)) as consumer:
+        pool.submit(consumer.run, forward)
+        until(lambda: "slowed down after" in caplog.text)
 
 
 def test_a_failure_that_the_handler_has_seen_is_its_own_decision(broker, admin, producer):
@@ -171,47 +170,166 @@ def test_after_the_handlers_own_ack_a_failed_send_raises_in_the_producer(broker,
         producer.flush()
 
 
-def in_thread(pool, producer, record):
-    """Send from a thread that does not have the context of the handler's call."""
-    stamp = YEAR_2200_MS if record.offset == 5 else None
-    pool.submit(producer.send, "out", str(record.offset), timestamp_ms=stamp).result()
+FORMS = pytest.mark.parametrize("form", ["run", "threads", "batches", "asyncio", "idempotent"])
 
 
-@pytest.mark.parametrize("form", ["run", "batches", "asyncio"])
-def test_a_failed_send_of_another_thread_ends_the_run_at_its_flush(broker, admin, producer, form):
-    def forward(record):
-        in_thread(pool, producer, record)
-        producer.flush()
-
+def run_as(form, broker, handle):
     async def main():
+        async def call(record):
+            handle(record)
+
         async with AsyncConsumer("in", **settings_of(broker)) as consumer:
-            await consumer.run(partial(asyncio.to_thread, forward), until_end=True)
+            await consumer.run(call, until_end=True)
 
-    def run():
-        if form == "asyncio":
-            return asyncio.run(main())
-        with Consumer("in", **settings_of(broker)) as consumer:
-            if form == "run":
-                return consumer.run(forward, until_end=True)
-            return consumer.run_batches(lambda batch: list(map(forward, batch)), until_end=True)
-
-    with ThreadPoolExecutor() as pool, pytest.raises(DeliveryFailed, match="1 record"):
-        run()
-    assert admin.describe_group("g").lag >= 15
+    if form == "asyncio":
+        return asyncio.run(main())
+    with Consumer("in", **settings_of(broker)) as consumer:
+        if form == "batches":
+            return consumer.run_batches(lambda batch: list(map(handle, batch)), 4, until_end=True)
+        if form == "idempotent":
+            handle = idempotent(MemoryStore(), name="f")(handle)
+        return consumer.run(handle, 3 if form == "threads" else 1, until_end=True)
 
 
-def test_a_retry_does_not_swallow_the_failure_of_an_earlier_record(broker, producer):
+@pytest.fixture
+def short_grace(monkeypatch):
+    monkeypatch.setattr(stray_sends, "GRACE_S", 0.2)
+
+
+def assert_ends_run(form, broker, admin, producer, handle):
+    """The send for offset 5 fails."""
+    with pytest.raises(DeliveryFailed, match="outside any call") as caught:
+        run_as(form, broker, handle)
+    assert "copy_context().run" in caught.value.hint
+    assert "raise_on_failure=False" in caught.value.hint
+    with suppress(DeliveryFailed):
+        producer.flush()
+    again = []
+    run_as("run", broker, again.append)
+    assert 5 in [one.offset for one in again]
+    assert {one.attempt for one in again} == {1}
+    assert admin.count_dead_letters("in", "g") == 0
+
+
+@FORMS
+@pytest.mark.usefixtures("short_grace")
+def test_an_unhandled_failure_of_another_thread_ends_the_run(broker, admin, producer, form):
     def forward(record):
-        in_thread(pool, producer, record)
-        time.sleep(0.05)
+        if record.offset == 5:
+            pool.submit(producer.send, "out", TOO_LARGE).result()
 
-    with (
-        ThreadPoolExecutor() as pool,
-        pytest.raises(DeliveryFailed),
-        producer,
-        Consumer("in", **settings_of(broker)) as consumer,
-    ):
-        consumer.run(forward, until_end=True)
+    with ThreadPoolExecutor() as pool:
+        assert_ends_run(form, broker, admin, producer, forward)
+
+
+@pytest.mark.parametrize("look", ["callback", "handler's flush", "third thread's flush"])
+@pytest.mark.usefixtures("short_grace")
+def test_looks_that_do_not_handle_a_failure(broker, admin, producer, look):
+    def send():
+        delivery = producer.send("out", TOO_LARGE)
+        if look == "callback":
+            delivery.add_done_callback(lambda one: one.exception())
+
+    def forward(record):
+        if record.offset == 5:
+            pool.submit(send).result()
+            if look == "handler's flush":
+                producer.flush()
+            elif look == "third thread's flush":
+                assert third.submit(producer.flush).exception()
+
+    with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as third:
+        assert_ends_run("run", broker, admin, producer, forward)
+
+
+@FORMS
+@pytest.mark.parametrize("look", ["result", "failures", "flush", "close"])
+def test_a_failure_that_its_sender_handles_fails_no_call(broker, admin, producer, form, look):
+    calls, reports, has_sent = [], [], threading.Event()
+
+    def report():
+        own = BatchProducer(broker.address) if look == "close" else producer
+        if look == "failures":
+            delivery = own.send_many("out", [b"0", TOO_LARGE])
+        else:
+            delivery = own.send("out", TOO_LARGE)
+        has_sent.set()
+        until(delivery.done)
+        time.sleep(0.1)  # the ack is waiting by now
+        return getattr(own if look in {"flush", "close"} else delivery, look)()
+
+    def handle(record):
+        calls.append(record.offset)
+        if record.offset == 5:
+            reports.append(pool.submit(report))
+            has_sent.wait()
+
+    with ThreadPoolExecutor() as pool:
+        run_as(form, broker, handle)
+    assert reports[0].result() if look == "failures" else reports[0].exception()
+    assert sorted(calls) == list(range(20))
+
+
+def test_a_senders_flush_raises_what_another_flush_has_raised(broker, producer):
+    def handle(record):
+        if record.offset == 5:
+            sender.submit(producer.send, "out", TOO_LARGE).result()
+            errors.extend(one.submit(producer.flush).exception() for one in (other, sender, sender))
+
+    errors = []
+    with ThreadPoolExecutor(1) as sender, ThreadPoolExecutor(1) as other:
+        run_as("run", broker, handle)
+    assert [type(one) for one in errors] == [DeliveryFailed, DeliveryFailed, type(None)]
+
+
+def test_a_handlers_send_leaves_a_failure_to_its_sender(broker, producer):
+    def handle(record):
+        if record.offset == 5:
+            sender.submit(lambda: until(producer.send("out", TOO_LARGE).done)).result()
+            producer.send("out", "5")
+            assert sender.submit(producer.flush).exception()
+
+    with ThreadPoolExecutor(1) as sender:
+        run_as("run", broker, handle)
+    assert outputs(broker) == [5]
+
+
+@pytest.mark.parametrize("is_own_flush", [True, False])
+@pytest.mark.usefixtures("short_grace")
+def test_only_the_flush_of_the_sending_task_counts(broker, producer, is_own_flush):
+    async def main():
+        asked, done = asyncio.Event(), asyncio.Event()
+
+        async def report():
+            await asked.wait()
+            await own.send("out", TOO_LARGE)
+            with suppress(DeliveryFailed):
+                await (own.flush() if is_own_flush else asyncio.create_task(own.flush()))
+            done.set()
+
+        async def handle(_):
+            asked.set()
+            await done.wait()
+
+        async with (
+            AsyncBatchProducer(broker.address) as own,
+            AsyncConsumer("in", **settings_of(broker)) as consumer,
+        ):
+            task = asyncio.create_task(report())
+            await consumer.run(handle, until_end=True)
+            await task
+
+    with nullcontext() if is_own_flush else pytest.raises(DeliveryFailed, match="outside any"):
+        asyncio.run(main())
+
+
+def test_a_pool_with_the_calls_context_fails_its_record(broker, admin, producer):
+    def forward(record):
+        pool.submit(copy_context().run, producer.send, "out", output_of(record)).result()
+
+    with ThreadPoolExecutor() as pool:
+        run_as("run", broker, forward)
+    assert_outcome(broker, admin)
 
 
 @pytest.fixture
@@ -285,159 +403,18 @@ def test_records_that_ran_ahead_of_a_failed_send_follow_its_retry_unless_it_is_b
     assert admin.count_dead_letters("in", "g") == (0 if again else 1)
 
 
-@pytest.mark.parametrize("form", ["run", "batches", "asyncio", "idempotent"])
+@FORMS
+@pytest.mark.usefixtures("short_grace")
 def test_an_ack_waits_for_the_sends_of_other_threads(broker, admin, producer, frozen, form):
     slow, thaw = frozen
-    calls = []
 
     def forward(record):
-        calls.append(record.offset)
-        if calls.count(5) == 1 and record.offset == 5:
-            kept.append(pool.submit(slow.send, "out", "5", timestamp_ms=YEAR_2200_MS).result())
-            threading.Timer(0.2, thaw).start()
+        if record.offset == 5:
+            pool.submit(slow.send, "out", "5", timestamp_ms=YEAR_2200_MS).result()
+            threading.Timer(0.4, thaw).start()
 
-    async def main():
-        async def call(record):
-            forward(record)
-
-        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
-            await consumer.run(call, until_end=True)
-
-    kept = []
     with ThreadPoolExecutor() as pool:
-        if form == "asyncio":
-            asyncio.run(main())
-        else:
-            with Consumer("in", **settings_of(broker)) as consumer:
-                if form == "batches":
-                    consumer.run_batches(lambda batch: list(map(forward, batch)), until_end=True)
-                elif form == "idempotent":
-                    consumer.run(idempotent(MemoryStore(), name="f")(forward), until_end=True)
-                else:
-                    consumer.run(forward, until_end=True)
-    assert calls.count(5) == 2
-    assert admin.count_dead_letters("in", "g") == 0
-    with pytest.raises(DeliveryFailed, match="1 record"):  # it may have been anyone's send
-        slow.flush()
-
-
-@pytest.mark.parametrize("form", ["send", "send_many"])
-def test_a_call_answers_for_a_failure_of_another_thread_unless_it_was_seen(broker, producer, form):
-    calls, kept = [], []
-
-    def send(is_seen):
-        if form == "send":
-            kept.append(producer.send("out", TOO_LARGE))
-            until(kept[-1].exception if is_seen else kept[-1].done)
-        else:
-            kept.append(producer.send_many("out", [b"0", TOO_LARGE]))
-            until(kept[-1].failures if is_seen else kept[-1].done)
-
-    def forward(record):
-        calls.append(record.offset)
-        if record.offset in (5, 9) and record.attempt == 1:
-            pool.submit(send, is_seen=record.offset == 9).result()
-
-    with ThreadPoolExecutor() as pool, Consumer("in", **settings_of(broker)) as consumer:
-        consumer.run(forward, until_end=True)
-    assert sorted(calls) == sorted([*range(20), 5])
-    with pytest.raises(DeliveryFailed, match="1 record"):
-        producer.flush()
-
-
-def test_failures_that_another_thread_handles_in_a_callback_cause_no_dead_letter(
-    broker, admin, producer
-):
-    errors, is_done = [], threading.Event()
-
-    def audit():
-        while not is_done.wait(0.003):
-            delivery = producer.send("out", "0", timestamp_ms=YEAR_2200_MS)
-            delivery.add_done_callback(lambda one: errors.append(one.exception()))
-
-    thread = threading.Thread(target=audit)
-    thread.start()
-    try:
-        with Consumer("in", **settings_of(broker)) as consumer:
-            consumer.run(lambda _: time.sleep(0.02), until_end=True)
-    finally:
-        is_done.set()
-        thread.join()
-    assert errors
-    assert admin.count_dead_letters("in", "g") == 0
-
-
-@pytest.mark.parametrize("kind", [ThreadPoolExecutor, ThreadPool])
-def test_a_callback_in_a_pool_releases_no_ack(broker, admin, producer, kind):
-    def send(record):
-        producer.send("out", output_of(record)).add_done_callback(lambda one: one.exception())
-
-    with kind(2) as pool, Consumer("in", **settings_of(broker)) as consumer:
-        consumer.run(lambda record: list(pool.map(send, [record])), until_end=True)
-    assert_outcome(broker, admin)
-
-
-def in_new_thread(function, *args):
-    thread = threading.Thread(target=function, args=args)
-    thread.start()
-    thread.join()
-
-
-@pytest.mark.parametrize("form", ["direct", "nested", "from a pool", "asyncio"])
-def test_a_callback_in_a_thread_of_the_handler_releases_no_ack(broker, admin, producer, form):
-    def send(record):
-        producer.send("out", output_of(record)).add_done_callback(lambda one: one.exception())
-
-    def forward(record):
-        if form == "nested":
-            in_new_thread(in_new_thread, send, record)
-        elif form == "from a pool":
-            pool.apply(in_new_thread, (send, record))
-        else:
-            in_new_thread(send, record)
-
-    async def main():
-        async def call(record):
-            forward(record)
-
-        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
-            await consumer.run(call, until_end=True)
-
-    with ThreadPool(1) as pool:
-        if form == "asyncio":
-            asyncio.run(main())
-        else:
-            with Consumer("in", **settings_of(broker)) as consumer:
-                consumer.run(forward, until_end=True)
-    assert_outcome(broker, admin)
-
-
-def test_a_server_with_a_thread_for_each_request_fails_no_call(broker, admin, producer):
-    errors, attempts, requests = [], [], queue.SimpleQueue()
-
-    def respond():
-        delivery = producer.send("out", TOO_LARGE)
-        delivery.add_done_callback(lambda one: errors.append(one.exception()))
-
-    def serve():
-        while requests.get():
-            in_new_thread(respond)
-
-    def handle(record):
-        attempts.append(record.attempt)
-        requests.put(True)
-        until(lambda: len(errors) == len(attempts))
-
-    server = threading.Thread(target=serve)
-    server.start()
-    try:
-        with Consumer("in", **settings_of(broker)) as consumer:
-            consumer.run(handle, until_end=True)
-    finally:
-        requests.put(False)
-        server.join()
-    assert all(errors)
-    assert attempts == [1] * 20
+        assert_ends_run(form, broker, admin, slow, forward)
 
 
 def test_without_dead_letters_a_refused_send_drops_no_record(broker, admin):
@@ -505,8 +482,8 @@ def test_an_idempotent_handler_that_returns_false_is_retried(broker, producer):
     assert attempts[5] == 2
 
 
-def test_commit_during_an_exception_acks_nothing(broker, admin, producer):
-    with suppress(KeyError), Consumer("in", **settings_of(broker)) as consumer:
+def test_bare_commit_during_an_exception_acks_nothing(broker, admin, producer):
+    with suppress(InvalidArgument), Consumer("in", **settings_of(broker)) as consumer:
         try:
             until(lambda: consumer.poll(0.1))
             raise KeyError

@@ -10,8 +10,10 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.protocol.record_counts import CountedPartition, CountRecordsRequest
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.services.console.lag_text import records_text
 from tests.features.metrics.scraping import Scrape
 from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.processes import run_program
 from tests.fixtures.waiting import until
 
 
@@ -42,6 +44,37 @@ def test_transaction_markers_are_no_lag(tmp_path):
         topic = admin.describe_topic("orders")
         assert topic.partitions[0].records == 5
         assert admin.count_records(topic, {0: (1, 6)})[0].records == 2
+
+
+DIES_WHILE_JOINING = """
+import os, sys
+from ringlog.client import Consumer
+from ringlog.client.protocol.groups import CommitOffsetsRequest
+from ringlog.client.network.network_client import NetworkClient
+
+def submit(self, request, now_ms, real=NetworkClient.submit):
+    if isinstance(request.body, CommitOffsetsRequest):
+        os._exit(3)
+    real(self, request, now_ms)
+
+NetworkClient.submit = submit
+settings = {"group_id": "billing", "session_timeout_ms": 1000}
+Consumer("orders", bootstrap_servers=sys.argv[1], **settings).poll(60)
+"""
+
+
+def test_the_lag_is_unknown_if_the_first_consumer_dies_before_it_has_offsets(broker):
+    with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:
+        admin.create_topic("orders")
+        producer.send_and_wait("orders", b"x", timeout=30)
+        assert run_program(DIES_WHILE_JOINING, broker.address).returncode == 3
+        until(lambda: not admin.describe_group("billing").members)
+        found = admin.describe_group("billing")
+        assert (found.health, records_text(found.partitions)) == ("waiting", "?")
+        assert "the lag is unknown" in found.why
+        admin.reset_group("billing", "orders", "earliest")
+        found = admin.describe_group("billing")
+        assert (found.health, found.lag) == ("ok", 1)
 
 
 @pytest.mark.parametrize("limit", [("MAX_READ_OFFSETS", 6), ("MAX_READ_BYTES", 400)])

@@ -30,10 +30,11 @@ def test_members_keep_consuming_while_others_join(address: str) -> None:
         def work() -> None:
             """Poll and commit once with each member. Neither call may fail."""
             for member in members:
-                for record in member.poll(0.01):
+                records = member.poll(0.01)
+                for record in records:
                     seen.append((record.partition, record.offset))
                     assert record.attempt == 1
-                member.commit()
+                member.commit(records)
 
         for _ in range(4):
             member = stack.enter_context(consumer_of(address, group_id=topic))

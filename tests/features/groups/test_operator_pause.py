@@ -3,9 +3,12 @@
 import asyncio
 import contextlib
 import json
+import subprocess
+import sys
 import threading
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import confluent_kafka as kafka
 import pytest
@@ -18,10 +21,8 @@ from ringlog.client import (
     GroupNotEmpty,
     InvalidRequest,
     Output,
-    RinglogError,
     UnknownGroup,
 )
-from ringlog.client.group.failures.pause import OUTAGE_BUDGET, Pause
 from ringlog.testing import LocalBroker
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
@@ -64,11 +65,8 @@ def test_a_pause_waits_for_the_running_call_and_allows_an_exact_reset(tmp_path, 
             assert is_running.wait(30)
             pausing = pool.submit(admin.pause_group, GROUP, reason="wrong prices")
             until(lambda: "wrong prices" in consumer.health().why)
-            with (
-                Admin(address, request_timeout_ms=1_000) as hasty,
-                pytest.raises(RinglogError, match="still be processing"),
-            ):
-                hasty.reset_group(GROUP, TOPIC, "earliest")
+            count = partial(admin.preview_reset, GROUP, TOPIC, "earliest", wait=False)
+            until(lambda: count().busy.startswith("one call is running"))
             assert not pausing.done()
         finally:
             may_finish.set()
@@ -141,17 +139,6 @@ def test_a_pause_outlasts_a_restart_and_holds_for_a_new_member(tmp_path, mode, c
         assert [one.attempt for one in seen] == [1] * 5
 
 
-@pytest.mark.parametrize("level", [12, 13])
-def test_the_command_says_when_it_rules_out_a_rollback(tmp_path, level, capfd, monkeypatch):
-    with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
-        make_topic(broker.address, TOPIC)
-        admin.reset_group(GROUP, TOPIC, "earliest", create=True)
-        monkeypatch.setattr(broker.core._context.registry, "_feature_level", level)
-        assert main(["group", "pause", GROUP, "-b", broker.address]) == 0
-        assert ("no longer be rolled back" in capfd.readouterr().err) == (level == 12)
-        assert admin.cluster_status().feature_level == 13
-
-
 def test_the_command_needs_no_right_on_the_cluster(tmp_path):
     with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
         admin.create_topic(TOPIC)
@@ -175,16 +162,6 @@ def test_resume_lets_failing_records_use_their_attempts(tmp_path):
         assert admin.count_dead_letters(TOPIC, GROUP) == 0
         admin.resume_group(GROUP)
         until(lambda: admin.count_dead_letters(TOPIC, GROUP))
-
-
-def test_each_resume_lets_twice_as_many_records_through():
-    pause, passed = Pause(60_000), []
-    for _ in range(3):
-        pause.is_renewable = True
-        pause.start("paused", 0, 0)
-        pause.expire_now()
-        passed.append(sum(pause.may_give_up(one, 0, 0, is_outage=True) for one in range(1_000)))
-    assert passed == [OUTAGE_BUDGET, 3 * OUTAGE_BUDGET, 7 * OUTAGE_BUDGET]
 
 
 def test_a_kafka_member_prevents_a_pause_and_cannot_join_during_one():
@@ -249,3 +226,60 @@ def test_a_preview_names_the_later_stages_after_their_members_have_left(tmp_path
         outputs = admin.preview_reset(GROUP, TOPIC, "earliest").outputs
         assert outputs == {"copies": (), "fees": ("adder",), "sums": ("table",)}
         assert admin.preview_reset("adder", "fees", "earliest").repeated == 3
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_an_overdue_call_keeps_a_group_from_being_quiet(tmp_path, mode):
+    is_running = threading.Event()
+    may_finish = threading.Event()
+
+    def handle(record):
+        if not is_running.is_set():
+            is_running.set()
+            may_finish.wait()
+
+    settings = {"group_mode": mode, "max_processing_ms": 1_000, "max_attempts": 1}
+    with (
+        broker_with_topic(tmp_path, partitions=1, records=1) as address,
+        Admin(address) as admin,
+        running(member(address, **settings), handle, concurrency=4),
+    ):
+        try:
+            assert is_running.wait(30)
+            admin.pause_group(GROUP, wait=False)
+            # The member gives up its lease or its partition, but the call goes on.
+            until(lambda: not admin.describe_group(GROUP).partitions[0].unsettled)
+            until(lambda: not admin.describe_group(GROUP).members[0].partitions)
+            assert admin.describe_group(GROUP).busy.startswith("one call is running")
+        finally:
+            may_finish.set()
+        admin.pause_group(GROUP)
+        assert not admin.describe_group(GROUP).busy
+
+
+def test_a_reset_waits_for_the_running_call_and_counts_afterwards(tmp_path):
+    is_running = threading.Event()
+    may_finish = threading.Event()
+
+    def handle(record):
+        if record.offset == 2:
+            is_running.set()
+            may_finish.wait()
+
+    with (
+        broker_with_topic(tmp_path, records=3) as address,
+        Admin(address) as admin,
+        running(member(address), handle),
+    ):
+        try:
+            assert is_running.wait(30)
+            admin.pause_group(GROUP, wait=False)
+            words = ["group", "reset", GROUP, TOPIC, "--to", "earliest", "-b", address]
+            reset = subprocess.Popen(
+                [sys.executable, "-m", "ringlog", *words], stderr=subprocess.PIPE, text=True
+            )
+            assert "waiting until" in reset.stderr.readline()
+        finally:
+            may_finish.set()
+        assert "will get 3 records again" in reset.communicate()[1]
+        assert reset.returncode == 0

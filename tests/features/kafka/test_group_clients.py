@@ -98,7 +98,7 @@ def test_native_tools_show_a_kafka_group_and_a_native_consumer_continues_it(brok
         records = []
         until(lambda: records.extend(native.poll(0.1)) or len(records) >= 2)
         assert sorted(record.value for record in records) == VALUES[4:6]
-        native.commit()
+        native.commit(records)
         client = AdminClient({"bootstrap.servers": broker.kafka})
         (seen,) = result(client.describe_consumer_groups(["g"])).members
         assert len(seen.assignment.topic_partitions) == 2

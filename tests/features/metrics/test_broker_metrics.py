@@ -98,7 +98,8 @@ def test_full_disk(tmp_path):
 def test_a_paused_member_is_counted_until_it_resumes(broker, listener):
     make_topic(broker.address, "orders", 1)
     with member(broker, pause_after_failures=1) as consumer:
-        consumer.nack(*read(consumer, 1))
+        for _ in range(2):
+            consumer.nack(*read(consumer, 1), reason=ConnectionError())
         scrape_when(listener, "group_paused_members", 1, group="billing")
         consumer.ack(*read(consumer, 1))
         scrape_when(listener, "group_paused_members", 0, group="billing")

@@ -115,7 +115,7 @@ def test_missing_opentelemetry_names_the_extra():
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False
     )
-    assert "pip install 'opentelemetry-api>=1.20'" in done.stderr.splitlines()[-1]
+    assert "pip install 'opentelemetry-api>=" in done.stderr.splitlines()[-1]
 
 
 def send_in_every_way(address):

@@ -77,8 +77,7 @@ def test_a_standby_exports_its_lag_and_refuses_kafka_commits(tmp_path):
     with Pair(tmp_path, kafka_listen="127.0.0.1:0", metrics_listen="127.0.0.1:0") as pair:
         make_topic(pair.first.address, "orders", 3)
         with consumer_of(pair.first.address, "orders", group_id="billing") as consumer:
-            read(consumer, 3)
-            consumer.commit()
+            consumer.commit(read(consumer, 3))
         with pair.mirror():
             until(lambda: pair.second.committed("billing") == {("orders", 0): 3})
         server = pair.second.broker.server
@@ -165,8 +164,7 @@ def test_the_documented_rights_suffice_and_missing_ones_are_reported(tmp_path, m
         with BatchProducer(brokers[0].address, **as_admin) as producer:
             producer.send("orders", b"x")
         with consumer_of(brokers[0].address, "orders", group_id="billing", **as_admin) as consumer:
-            read(consumer, 1)
-            consumer.commit()
+            consumer.commit(read(consumer, 1))
 
         problems = stack.enter_context(mirror_between(source, target)).problems.current
         until(lambda: "group 'mirror'" in problems.get("copying groups", ""), lambda: problems)

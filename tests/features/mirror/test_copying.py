@@ -325,8 +325,7 @@ def test_group_progress_waits_for_the_records_and_dead_letters(pair):
     pair.copy("orders")
     fill(first.address, "orders", 4)
     with consumer_of(first.address, "orders", group_id="ahead") as consumer:
-        read(consumer, 8)
-        consumer.commit()
+        consumer.commit(read(consumer, 8))
     with consumer_of(first.address, "orders", group_id="picky", ack_policy="manual") as consumer:
         consumer.reject(read(consumer, 1)[0])
     until(lambda: first.committed("picky") == {("orders", 0): 1})

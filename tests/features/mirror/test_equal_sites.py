@@ -33,6 +33,15 @@ def test_a_changed_group_setting_is_a_difference(pair):
     assert second.admin.describe_group("billing").settings["max_attempts"] == 77
 
 
+def test_a_rate_and_its_removal_are_copied(pair):
+    first, second = pair.first, pair.second
+    consume(first, make_topic(first.address, "orders", 2), "billing", 2)
+    for rate, expected in [("5/s", "5/s"), ("off", None)]:
+        first.admin.alter_group("billing", rate=rate)
+        catch_up(first.client, second.client)
+        assert second.admin.describe_group("billing").settings.get("rate") == expected
+
+
 def test_a_group_without_offsets_is_copied_compared_and_deleted(tmp_path):
     with Pair(tmp_path, kafka_listen="127.0.0.1:0") as pair:
         first, second = pair.first, pair.second

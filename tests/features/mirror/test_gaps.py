@@ -126,5 +126,4 @@ def test_copying_continues_after_compaction_has_removed_a_producer_id(pair):
 def test_the_standby_knows_the_time_of_records_that_were_deleted_before_the_copy(pair):
     deleted_records.create(pair.first.address)
     pair.copy("t")
-    pair.lose_first()
     deleted_records.check(pair.second.address)

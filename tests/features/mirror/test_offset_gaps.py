@@ -49,7 +49,7 @@ def test_a_stored_offset_skips_no_new_record_and_lag_leaves_the_gap_out(pair):
     assert pair.second.admin.describe_group("behind").lag == 14
     with Consumer(bootstrap_servers=pair.second.address) as consumer:
         for bounds in ((), (0, 2**42)):
-            whole = [one.offset for one in consumer.replay("t", *bounds, require_complete=True)]
+            whole = [one.offset for one in consumer.replay("t", *bounds, require_complete=False)]
             assert whole == [*range(len(whole) - 8), *new]
 
     pair.first.start()
@@ -93,7 +93,7 @@ def test_a_partition_that_takes_no_gap_is_named_and_counted_whole(pair, monkeypa
 
 
 @pytest.mark.parametrize("deleted", [0, 5])
-def test_a_deleted_gap_leaves_a_time_range_complete(tmp_path, deleted):
+def test_a_deleted_gap_counts_as_no_deleted_record(tmp_path, deleted):
     since = datetime.now(UTC) - timedelta(hours=1)
     with Pair(tmp_path) as pair:
         make_topic(pair.first.address, "t", 0)
@@ -103,11 +103,14 @@ def test_a_deleted_gap_leaves_a_time_range_complete(tmp_path, deleted):
         pair.first.admin.delete_records("t", 0, -1)
         pair.copy("t")
         pair.lose_first()
+        promoted = datetime.now(UTC) - timedelta(milliseconds=1)
         site = pair.second
         fill(site.address, "t", 2)
         site.admin.delete_records("t", 0, gaps_of(site)[0][1])
         with Consumer(bootstrap_servers=site.address) as consumer:
-            assert len(list(consumer.replay("t", since))) == 2
+            with pytest.raises(errors.OffsetOutOfRange, match="before a forced failover"):
+                list(consumer.replay("t", since))
+            assert len(list(consumer.replay("t", promoted))) == 2
 
 
 @pytest.mark.parametrize("group_id", ["done", "behind"])
@@ -128,3 +131,15 @@ def test_a_deleted_gap_is_no_loss(pair, group_id):
         until(lambda: site.committed(group_id)["t", 0] >= MIN_GAP)
         assert site.admin.describe_group(group_id).partitions[0].lost == lost
     assert bool(reported) == bool(lost)
+
+
+def test_a_time_range_is_incomplete_if_it_spans_the_gap(pair):
+    pair.lose_first()
+    fill(pair.second.address, "t", 8)
+    with Consumer(bootstrap_servers=pair.second.address) as consumer:
+        times = [record.timestamp for record in consumer.replay("t")]
+        with pytest.raises(errors.OffsetOutOfRange, match="incomplete: t lacks the records"):
+            list(consumer.replay("t", times[0]))
+        assert len(list(consumer.replay("t", times[0], require_complete=False))) == 18
+        assert len(list(consumer.replay("t", times[10]))) == 8
+        assert list(consumer.replay("t", times[0] - 9_000, times[0])) == []

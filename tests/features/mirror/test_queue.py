@@ -15,6 +15,7 @@ def put_and_read(site, records, name, then_offset=None):
             found = await reader.get()
             if then_offset is not None:
                 reader.set_offset(then_offset)
+            await reader.commit()
             return ids(found)
         finally:
             await ringlog.shutdown()

@@ -31,8 +31,7 @@ from tests.fixtures.waiting import until
 
 def consume(site, topic, group_id, count):
     with consumer_of(site.address, topic, group_id=group_id) as consumer:
-        read(consumer, count)
-        consumer.commit()
+        consumer.commit(read(consumer, count))
 
 
 def differences(source, target):

@@ -30,8 +30,7 @@ def test_a_planned_switch_needs_no_running_mirror_and_loses_nothing(pair):
     fill(first.address, "orders", 1000, 2)
     make_topic(first.address, "new", 3)
     with consumer_of(first.address, "new", group_id="billing") as consumer:
-        read(consumer, 3)
-        consumer.commit()
+        consumer.commit(read(consumer, 3))
 
     assert pair.promote(second).is_drained
     for topic in ("orders", "new"):
@@ -115,8 +114,7 @@ def test_clients_continue_on_a_site_that_missed_their_last_records(pair, clients
         clients.consumer(first.address, "orders", group_id="billing", **follow) as group,
     ):
         producer.send("orders", b"copied").result()
-        read(group, 1)
-        group.commit()
+        group.commit(read(group, 1))
         with pair.mirror():
             until(lambda: second.committed("billing") == {("orders", 0): 1})
         for value in (b"lost 1", b"lost 2"):

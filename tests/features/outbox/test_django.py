@@ -78,6 +78,9 @@ class InTestCase(TestCase):
             call_command("ringlog_relay", "--until-end")
         self.assertEqual(names, {"north"})
 
+def add_group(name: str):
+    Group.objects.create(name=name)
+
 class WithTransactions(TransactionTestCase):
     def test_send_is_one_query(self):
         with transaction.atomic(), self.assertNumQueries(1):
@@ -144,6 +147,15 @@ class WithTransactions(TransactionTestCase):
             book(Record(topic="orders", offset=0))
         self.assertEqual(len(seen), 3)
 
+    def test_default_name_belongs_to_one_group(self):
+        from ringlog.testing import run_worker
+        orders = [Record(value="buyers", timestamp=1_700_000_000_000)]
+        for _ in range(2):
+            result = run_worker(idempotent(DjangoStore())(add_group), orders, group="invoices")
+            self.assertEqual((result.dead_letters, Group.objects.count()), ([], 1))
+        with self.assertRaisesRegex(InvalidArgument, "name='shipments'"):
+            run_worker(idempotent(DjangoStore())(add_group), orders, group="shipments")
+
     def test_async_handler_is_refused(self):
         async def book(record): ...
         self.assertRaises(InvalidArgument, idempotent(DjangoStore(), name="test"), book)
@@ -176,7 +188,7 @@ def manage(database_url, tmp_path):
 def test_project_passes_its_tests(manage):
     with manage("test", "shop_tests") as tests:
         assert tests.exit_code() == 0, tests.log
-    assert "Ran 11 tests" in tests.log
+    assert "Ran 12 tests" in tests.log
 
 
 SET_UPS = """

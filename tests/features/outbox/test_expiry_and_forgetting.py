@@ -195,7 +195,7 @@ def test_skips_are_counted_and_a_long_series_is_logged(caplog):
 TOTALS = """
 from ringlog.idempotency import SQLiteStore, idempotent
 
-@idempotent(SQLiteStore(__file__ + ".db"))
+@idempotent(SQLiteStore(__file__ + ".db"), name="totals")
 def add_up(numbers: list[int]):
     print(sum(numbers))
 """

@@ -40,7 +40,7 @@ def open_shop():
             id: Mapped[int] = mapped_column(primary_key=True)
             password_hash: Mapped[str]
             if has_list:
-                orders: Mapped[list["Order"]] = relationship(init=False, back_populates="user")
+                orders: Mapped[list[Order]] = relationship(init=False, back_populates="user")
 
         class Order(Base):
             __tablename__ = "orders"

@@ -198,6 +198,86 @@ def test_nested_context_may_read(in_flask, small_shop):
     assert processed(small_shop) == 1
 
 
+def copy(session):
+    with session.connection().connection.cursor().copy("COPY account FROM STDIN") as rows:
+        rows.write_row((2, 0))
+
+
+def copy_and_commit(session):
+    copy(session)
+    session.commit()
+
+
+def load_and_commit(session):
+    load(session)
+    session.commit()
+
+
+def swallow_a_failure(session):
+    with suppress(sa.exc.DataError):
+        session.execute(sa.text("SELECT 1 / 0"))
+
+
+BOOK = "CREATE FUNCTION book() RETURNS void AS 'INSERT INTO account VALUES (2, 0)' LANGUAGE sql"
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+@pytest.mark.parametrize(
+    ("use", "is_write"),
+    [
+        (copy, True),
+        (copy_and_commit, True),
+        (load_and_commit, False),
+        (lambda session: session.execute(sa.text("SELECT book()")), True),
+        (load, False),
+        (swallow_a_failure, False),
+    ],
+)
+def test_postgresql_tells_of_a_hidden_write_in_a_nested_context(shop, use, is_write):
+    shop.sql(BOOK)
+    app = flask.Flask("shop")
+    app.config["SQLALCHEMY_DATABASE_URI"] = shop.url
+    db = SQLAlchemy(app)
+
+    @idempotent(SQLAlchemyStore(db.session, Base.metadata), name="book")
+    def book(_record):
+        with app.app_context():
+            use(db.session)
+
+    with app.app_context():
+        if is_write:
+            with pytest.raises(InvalidArgument, match="another session"):
+                book(RECORD)
+        else:
+            assert book(RECORD)
+        db.engine.dispose()
+    assert (accounts(shop), processed(shop)) == ([], 0 if is_write else 1)
+
+
+@pytest.mark.parametrize("database_url", ["postgresql"], indirect=True)
+def test_child_task_may_read_but_not_call_a_function_that_writes(shop):
+    shop.sql(BOOK)
+    engine = create_async_engine(shop.async_url)
+    scoped = async_scoped_session(async_sessionmaker(engine), asyncio.current_task)
+
+    async def select(what):
+        await scoped.execute(sa.text(f"SELECT {what}"))
+        await scoped.remove()
+
+    @idempotent(AsyncSQLAlchemyStore(scoped, Base.metadata), name="test")
+    async def book(record):
+        await asyncio.create_task(select("book()" if record is RECORD else "1"))
+
+    async def main():
+        with pytest.raises(InvalidArgument, match="another session"):
+            await book(RECORD)
+        assert await book(Record(topic="orders", offset=2))
+        await engine.dispose()
+
+    asyncio.run(main())
+    assert (accounts(shop), processed(shop)) == ([], 1)
+
+
 def change_and_merge(session, account):
     account.version = 5
     session.merge(account)

@@ -217,11 +217,11 @@ from ringlog.idempotency import SQLiteStore, idempotent
 
 store = SQLiteStore(__file__ + ".db")
 
-@idempotent(store)
+@idempotent(store, name="welcome")
 def welcome(user_id: int):
     print("welcome", user_id)
 
-@idempotent(store)
+@idempotent(store, name="in_loop")
 async def in_loop(user_id: int):
     print("welcome", user_id)
 

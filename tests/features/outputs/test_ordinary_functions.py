@@ -8,6 +8,7 @@ import pytest
 
 from ringlog.client import AsyncBatchProducer, BatchProducer, InvalidArgument, Output, Record
 from ringlog.client.outputs.batch_results import serialized_batch
+from ringlog.testing import run_worker
 from tests.features.outputs.test_outputs import KINDS, TIME_MS, fill_with_keys, run, stored
 
 COMPACTED = {"cleanup.policy": "compact"}
@@ -47,18 +48,56 @@ def test_async_generator_may_reuse_its_object(pipeline):
     assert [json.loads(one.value)["n"] for one in stored(pipeline)] == [0, 1, 2]
 
 
-@KINDS
-@pytest.mark.parametrize("is_compacted", [True, False])
-def test_deletion_reaches_a_compacted_output(pipeline, kind, is_compacted):
+def with_a_deletion(pipeline, *, is_compacted=True):
     pipeline.sink += "-copy"
     pipeline.admin.create_topic(pipeline.sink, config=COMPACTED if is_compacted else {})
     pipeline.admin.create_topic(pipeline.source)
     with BatchProducer(pipeline.address) as producer:
-        for key, value in [("a", "1"), ("a", None), ("b", "null"), (None, None), ("c", "0")]:
+        for key, value in [("a", "1"), ("b", "null"), (None, None), ("c", "0"), ("a", None)]:
             producer.send(pipeline.source, value, key=key)
-    run(pipeline, kind, lambda record: record.value or None, value_deserializer="json")
-    deletions = [(b"a", None)] if is_compacted else []
+
+
+@KINDS
+@pytest.mark.parametrize("answer", ["delete", "nothing", "None"])
+def test_a_stage_says_what_becomes_of_a_tombstone(pipeline, kind, answer):
+    def copy(record):
+        if record.offset < 4:
+            return record.value or None
+        return {"delete": Output(None), "nothing": iter(()), "None": None}[answer]
+
+    with_a_deletion(pipeline, is_compacted=answer != "None")
+    run(pipeline, kind, copy, value_deserializer="json")
+    deletions = [(b"a", None)] if answer == "delete" else []
     assert [(one.key, one.value) for one in stored(pipeline)] == [(b"a", b"1"), *deletions]
+
+
+@KINDS
+def test_none_for_a_tombstone_ends_the_run(pipeline, kind):
+    with_a_deletion(pipeline)
+    with pytest.raises(InvalidArgument, match=r"(?s)None for a tombstone.*Output\(None\).*iter"):
+        run(pipeline, kind, lambda record: record.value or None, value_deserializer="json")
+    assert None not in [one.value for one in stored(pipeline)]
+
+
+def test_a_stage_may_reject_a_tombstone(pipeline):
+    def copy(record):
+        if record.value is None:
+            consumer.reject(record)
+
+    with_a_deletion(pipeline)
+    consumer = pipeline.consumer()
+    consumer.run(copy, until_end=True, output=pipeline.sink)
+    assert stored(pipeline) == []
+
+
+def test_run_worker_refuses_the_same():
+    def copy(customer: dict | None):
+        return customer
+
+    with pytest.raises(InvalidArgument, match="None for a tombstone"):
+        run_worker(copy, [Record(key="a", value={}), Record(key="a")], output="copy")
+    with pytest.raises(InvalidArgument, match="does not say its key"):
+        run_worker(lambda values: values, [Record(key="a", value={})], output="copy", batch=5)
 
 
 @pytest.mark.parametrize("is_async", [False, True])
@@ -78,7 +117,7 @@ def test_sorted_batch_stores_nothing(pipeline, is_async):
         for number in range(6):
             producer.send(pipeline.source, {"n": number}, key=number)
     options = {"until_end": True, "output": pipeline.sink}
-    with pytest.raises(InvalidArgument, match="another order"):  # noqa: PT012 one of the two
+    with pytest.raises(InvalidArgument, match="does not say its key"):  # noqa: PT012 one of the two
         if is_async:
             asyncio.run(main())
         else:
@@ -89,34 +128,34 @@ def test_sorted_batch_stores_nothing(pipeline, is_async):
 def paired(function, key=str):
     values = [{"customer": f"c{n}", "cents": 1000 + n} for n in range(8)]
     records = [Record(key=key(n), value=value) for n, value in enumerate(values)]
-    return serialized_batch(function(values), records, records, records)
+    return serialized_batch(function(values), records, is_changed=False)
 
 
 @pytest.mark.parametrize(
     "function",
     [
-        lambda values: values[::-1],
-        lambda values: [{**one, "rank": 1} for one in reversed(values)],
-        lambda values: [Output(one["customer"]) for one in reversed(values)],
-        lambda values: [*values[1:], None],
+        lambda values: values,
+        lambda values: [Output(one["customer"]) for one in values],
+        lambda values: [*(Output(one, key="k") for one in values[1:]), b""],
+        lambda values: [iter([Output(one, key="k"), one]) for one in values],
     ],
 )
-def test_results_of_other_records_are_noticed(function):
-    with pytest.raises(InvalidArgument, match="another order"):
+def test_a_result_without_a_key_is_refused_if_the_records_have_keys(function):
+    with pytest.raises(InvalidArgument, match=r"key=record\.key"):
         paired(function)
-    assert len(paired(function, key=lambda _: "the same")) == 8
+    assert len(paired(function, key=lambda _: None)) == 8
 
 
 @pytest.mark.parametrize(
     "function",
     [
         lambda values: [Output(one, key=one["customer"]) for one in reversed(values)],
-        lambda values: [values[-1] for _ in values],
-        lambda values: [None, *values[:-1]],
-        lambda values: [{"next": values[n - 7]["cents"], **one} for n, one in enumerate(values)],
+        lambda values: [Output(one, key=None) for one in values],
+        lambda values: [None for _ in values],
+        lambda values: [iter(()) for _ in values],
     ],
 )
-def test_results_may_use_other_records(function):
+def test_results_that_say_their_keys_are_accepted(function):
     assert len(paired(function)) == 8
 
 

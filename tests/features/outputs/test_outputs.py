@@ -4,8 +4,10 @@ import asyncio
 import dataclasses
 import threading
 import time
+from collections.abc import Iterator
 
 import pytest
+from msgspec import structs
 
 from ringlog.client import (
     BadRecords,
@@ -57,11 +59,20 @@ def stored(pipeline, topic=None):
         return list(reader.replay(topic or pipeline.sink))
 
 
+def with_key(result, key):
+    """Say the key that a result of `run` has by default."""
+    if isinstance(result, Iterator):
+        return (with_key(one, key) for one in result)
+    if isinstance(result, Output):
+        return structs.replace(result, key=key) if result.key is Output(0).key else result
+    return None if result is None else Output(result, key=key)
+
+
 def run(pipeline, kind, function, **settings):
     """Apply a function of one record in each of the ways that there are."""
 
     def for_batch(records):
-        return [function(one) for one in records]
+        return [with_key(function(one), one.key) for one in records]
 
     async def awaited(record):
         await asyncio.sleep(0)
@@ -245,7 +256,46 @@ def test_batch_sends_nothing_that_it_yielded_for_a_record_that_it_failed(pipelin
     until(lambda: [one[0] for one in pipeline.dead_letters()] == [7], pipeline.dead_letters)
 
 
-def test_queued_batch_that_loses_a_record_is_called_again(pipeline, monkeypatch):
+@pytest.mark.parametrize("fault", ["nack", "reject", "no JSON", "refused"])
+def test_list_in_another_order_loses_no_output_for_a_bad_record(pipeline, fault):
+    fill_with_keys(pipeline, 20, 20)
+    consumer = pipeline.consumer()
+
+    def result_of(record):
+        if record.offset != 7:
+            return Output(record.value, key=record.key)
+        if fault in ("nack", "reject"):
+            getattr(consumer, fault)(record)
+            return None
+        return Output(object() if fault == "no JSON" else b"x" * 3_000, key=record.key)
+
+    def function(records):
+        return [result_of(one) for one in reversed(records)]
+
+    consumer.run_batches(function, until_end=True, output=pipeline.sink)
+    assert sorted(pipeline.output()) == numbers_except(20, 7)
+    until(lambda: [one[0] for one in pipeline.dead_letters()] == [7], pipeline.dead_letters)
+
+
+def test_list_with_none_for_a_rejected_record_repeats_no_call(pipeline):
+    pipeline.fill(20)
+    consumer = pipeline.consumer()
+    calls = []
+
+    def function(records):
+        calls.extend(one.offset for one in records)
+        for record in records:
+            if record.offset == 7:
+                consumer.reject(record)
+        return [None if one.offset == 7 else Output(one.value, key=None) for one in records]
+
+    consumer.run_batches(function, until_end=True, output=pipeline.sink)
+    assert calls == list(range(20))
+    assert pipeline.output() == numbers_except(20, 7)
+
+
+@pytest.mark.parametrize("is_list", [False, True])
+def test_queued_batch_that_loses_a_record_is_called_again(pipeline, monkeypatch, is_list):
     pipeline.fill(20)
     consumer = pipeline.consumer()
     is_lost = threading.Event()
@@ -260,10 +310,34 @@ def test_queued_batch_that_loses_a_record_is_called_again(pipeline, monkeypatch)
             consumer.reject(earlier[7])
             is_lost.set()
         earlier.extend(records)
-        return (one.value for one in records)
+        outputs = [Output(one.value, key=None) for one in reversed(records)]
+        return outputs if is_list else iter(outputs)
 
     consumer.run_batches(function, 10, until_end=True, output=pipeline.sink)
     assert sorted(pipeline.output()) == numbers_except(20, 7)
+
+
+def test_batch_that_fails_after_its_records_were_taken_back_keeps_the_order(pipeline, monkeypatch):
+    fill_with_keys(pipeline, 8, 1)
+    consumer = pipeline.consumer()
+    is_second = threading.Event()
+    write_all = writer.OutputWriter._write_all
+    monkeypatch.setattr(
+        writer.OutputWriter, "_write_all", lambda self: is_second.wait(60) and write_all(self)
+    )
+
+    def function(records):
+        if not is_second.is_set() and records[0].offset == 0:
+            return [Output(b"x" * 3_000, key=one.key) for one in records]
+        if not is_second.is_set():
+            is_second.set()  # the refusal of the first batch now takes both batches back
+            queued = consumer._in_group("run").core.backlog.prefetched
+            until(lambda: len(queued) == 8)
+            raise LookupError
+        return [Output(one.value, key=one.key) for one in records]
+
+    consumer.run_batches(function, 4, until_end=True, output=pipeline.sink)
+    assert pipeline.output() == list(range(8))
 
 
 @pytest.mark.parametrize(("count", "value"), [(100_000, b""), (32, bytes(2**20))], ids=["n", "MiB"])
@@ -296,7 +370,7 @@ def test_scattered_failures_start_no_pause(pipeline, caplog):
 
     run(pipeline, "run", function, max_attempts=1)
     assert len(pipeline.output()) == 500
-    assert "paused" not in caplog.text
+    assert "slowed down" not in caplog.text
 
 
 def test_mistakes_end_the_run_before_any_record_is_used(pipeline):

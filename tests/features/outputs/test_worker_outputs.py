@@ -9,6 +9,8 @@ from tests.fixtures.clients import make_topic
 from tests.fixtures.secured import SecuredBroker
 
 FUNCTIONS = """
+from ringlog.client import Output
+
 def double(order: Order):
     yield order
     if order.total < 0:
@@ -28,7 +30,7 @@ def reuse(order: Order):
         yield line
 
 def copy(order: Order | None):
-    return order
+    return Output(order)
 
 def largest_first(orders: list[Order]):
     return sorted(orders, key=lambda order: -order.total)
@@ -97,7 +99,7 @@ def test_worker_passes_a_deletion_on(shop):
 def test_worker_refuses_a_sorted_batch(shop):
     send_with_keys(shop, *({"total": total} for total in range(4)))
     log, outputs = outputs_of(shop, "largest_first", "--batch=4", code=2)
-    assert ("another order" in log, outputs) == (True, [])
+    assert ("does not say its key" in log, outputs) == (True, [])
 
 
 def test_worker_refuses_its_own_topic_as_output(shop):
@@ -132,7 +134,7 @@ async def store_async(order: Order):
     return store(order)
 
 def store_each(orders: list[Order]):
-    return list(map(store, orders))
+    return [Output(store(order), key="0") for order in orders]
 """
 
 

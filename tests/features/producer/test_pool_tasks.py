@@ -78,7 +78,8 @@ def test_a_waiting_child_that_misses_the_signal_delivers_and_ends(broker):
 
 
 WAKE_UP_SOCKET = """
-import asyncio, os, signal
+import asyncio, os, signal, warnings
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 async def serve():
     arrived = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, arrived.set)

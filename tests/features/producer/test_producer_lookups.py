@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -15,10 +14,8 @@ from tests.fixtures.consumer_group import TIMEOUT_S, TOPIC
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import until
 
-T = TypeVar("T")
 
-
-def eventually(call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:
+def eventually[T](call: Callable[[], T], passing: type[Exception] = DeadlineExceeded) -> T:
     """Retry `call` until it returns a true value without raising `passing`."""
 
     def attempt() -> T | None:

@@ -1,6 +1,7 @@
 """A program cannot end normally after it has lost records."""
 
 import asyncio
+import gc
 import platform
 
 import pytest
@@ -29,8 +30,8 @@ def producer(broker, clients):
 
 
 def test_flush_raises_once_for_the_failures_so_far(producer):
-    for value in (TOO_LARGE, b"fits", TOO_LARGE):
-        producer.send("t", value)
+    # If the program dropped a failed delivery, the next `send` could raise instead.
+    _kept = [producer.send("t", value) for value in (TOO_LARGE, b"fits", TOO_LARGE)]
     with pytest.raises(DeliveryFailed, match=r"failed to deliver 2 record\(s\)") as caught:
         producer.flush()
     assert isinstance(caught.value.__cause__, BatchTooLarge | RecordTooLarge)
@@ -134,10 +135,19 @@ def test_a_wait_that_has_ended_early_has_seen_nothing(broker, wait):
         block(proxy) if wait in ("result", "exception") else asyncio.run(async_block(proxy))
 
 
-def test_send_raises_only_once_the_delivery_is_dropped(broker, producer):
+@pytest.fixture
+def no_garbage_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("no_garbage_collector")
+@pytest.mark.parametrize("values", [[TOO_LARGE], [b"fits", TOO_LARGE]], ids=["whole", "split"])
+def test_send_raises_only_once_the_delivery_is_dropped(broker, producer, values):
     with Admin(broker.address) as admin:
         admin.create_topic("other")
-    kept = producer.send("t", TOO_LARGE)
+    kept = producer.send_many("t", values)
     until(kept.done)
     producer.send("t", b"the program can still look").result()
     del kept

@@ -151,7 +151,7 @@ def test_bad_settings_are_refused():
 def test_missing_client_library_gives_the_install_command(monkeypatch):
     monkeypatch.delitem(sys.modules, "ringlog.pubsub.backends.redis", raising=False)
     monkeypatch.setitem(sys.modules, "redis", None)
-    with pytest.raises(MissingExtra, match=r"pip install 'redis>="):
+    with pytest.raises(MissingExtra, match=r"pip install 'redis[<>]"):
         get_pubsub(pubsub_backend="redis")
 
 

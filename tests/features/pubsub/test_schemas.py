@@ -12,7 +12,7 @@ from ringlog.pubsub import SchemaError
 class Part:
     code: str
     note: str | None
-    inner: "Part | None" = None
+    inner: Part | None = None
 
 
 @dataclass

@@ -176,7 +176,9 @@ async def test_named_readers_resume_after_shutdown(broker):
     await filled(40)
     records = []
     for rank in (0, 1):
-        records += await (await queue.read("q", rank=rank, world_size=2, name="job")).get(7)
+        reader = await queue.read("q", rank=rank, world_size=2, name="job")
+        records += await reader.get(7)
+        await reader.commit()
     await restart_session(broker)
     records += await (await queue.read("q", name="job")).get()
     assert ids(records) == list(range(40))
@@ -184,14 +186,29 @@ async def test_named_readers_resume_after_shutdown(broker):
 
 
 @with_session
-async def test_a_shutdown_during_an_exception_saves_no_offset(broker):
+async def test_only_a_commit_saves_offsets(broker, caplog):
     await filled(10, num_buckets=1)
-    await (await queue.read("q", name="job")).get(4)
-    try:
-        raise KeyError
-    except KeyError:
-        await restart_session(broker)
-    assert len(await (await queue.read("q", name="job")).get()) == 10
+    reader = await queue.read("q", name="job")
+    await reader.get(3)
+    await reader.commit()
+    await anext(reader)
+    while await reader.get(2):
+        pass
+    await restart_session(broker)
+    assert "was closed without a commit" in caplog.text
+    assert await (await queue.read("q", name="job")).get() == rows(7, 3)
+
+
+@with_session
+async def test_a_reader_that_has_committed_closes_quietly(broker, caplog):
+    await filled(10)
+    reader = await queue.read("q", name="job")
+    assert len(await reader.get()) == 10
+    await reader.commit()
+    await (await queue.read("q")).get()
+    await restart_session(broker)
+    assert "commit" not in caplog.text
+    assert await (await queue.read("q", name="job")).get() == []
 
 
 @with_session
@@ -208,14 +225,14 @@ async def test_records_after_the_last_commit_are_read_again_with_their_ids(broke
 
 
 @with_session
-async def test_named_reader_saves_while_it_reads(broker, monkeypatch):
-    monkeypatch.setattr("ringlog.queue.reader._SAVE_INTERVAL_S", 0)
-    writer = await filled(10, num_buckets=1)
+async def test_a_reader_that_never_commits_is_told_once(broker, monkeypatch, caplog):
+    monkeypatch.setattr("ringlog.queue.reader._WARN_AFTER_S", 0)
+    await filled(10, num_buckets=1)
     reader = await queue.read("q", name="job")
-    await reader.get(4)
-    await reader.get(3)
-    await writer.flush()
-    assert (await queue.read("q", name="job")).offsets == {0: 4}
+    for _ in range(3):
+        await reader.get(3)
+    assert caplog.text.count("await reader.commit()") == 1
+    assert (await queue.read("q", name="job")).offsets == {0: 0}
 
 
 @with_session

@@ -20,23 +20,25 @@ def member_after_one_record(site, **settings):
     ("seeks", "committed"), [([10], 10), ([15, 5], 5), ([5, 15], 15), ([15, 0], 0), ([0, 20], 20)]
 )
 def test_commit_stores_the_position_of_the_last_seek(site, seeks, committed):
-    consumer, _ = member_after_one_record(site, ack_policy="commit")
+    consumer, record = member_after_one_record(site, ack_policy="commit")
     for offset in seeks:
         consumer.seek("t", 0, offset)
-    assert consumer.commit() == []
+    assert consumer.commit([record]) == []
     assert consumer.committed("t", 0) == committed
     site.send([20])
-    assert [one.offset for one in read(consumer, 21 - committed)] == list(range(committed, 21))
-    consumer.commit()
+    records = read(consumer, 21 - committed)
+    assert [one.offset for one in records] == list(range(committed, 21))
+    consumer.commit(records)
     assert consumer.committed("t", 0) == 21
 
 
 def test_commit_does_not_pass_a_failure_after_the_seek(site):
-    consumer, _ = member_after_one_record(site)
+    consumer, first = member_after_one_record(site)
     consumer.seek("t", 0, 10)
-    consumer.nack(read(consumer, 10)[2], delay_ms=600_000)
+    records = read(consumer, 10)
+    consumer.nack(records[2], delay_ms=600_000)
     consumer.seek("t", 0, 15)  # backwards
-    consumer.commit()
+    consumer.commit([first, *records])
     assert consumer.committed("t", 0) == 12
 
 
@@ -82,11 +84,11 @@ def test_a_kafka_commit_of_earliest_rewinds_to_the_log_start(tmp_path):
 def test_a_skip_keeps_an_earlier_failure_and_what_waits_for_it(site, order):
     site.send(range(3), key="k")
     consumer = site.consumer("t", group_id="g", retry_order=order)
-    failed = read(consumer, 3)[0]
+    failed, *others = read(consumer, 3)
     site.send(range(3, 10))
     consumer.seek("t", 0, 8)
     consumer.nack(failed, delay_ms=300)
-    consumer.commit()
+    consumer.commit(others)
     assert consumer.committed("t", 0) == 0
     consumer.close()
     seen = []
@@ -122,10 +124,10 @@ def test_a_skip_keeps_a_dead_letter_that_is_not_written_yet(site):
 
 
 def test_a_seek_beyond_the_log_skips_nothing(site, caplog):
-    consumer, _ = member_after_one_record(site)
+    consumer, record = member_after_one_record(site)
     consumer.pause(TopicPartition("t", 0))
     consumer.seek("t", 0, 1000)
-    assert consumer.commit() == []
+    assert consumer.commit([record]) == []
     assert consumer.committed("t", 0) == 1
     assert "beyond the end" in caplog.text
 
@@ -143,22 +145,20 @@ def test_a_seek_that_the_fetcher_has_corrected_skips_nothing(site, caplog, later
 
 
 def test_a_valid_seek_replaces_one_beyond_the_log(site):
-    consumer, _ = member_after_one_record(site)
+    consumer, record = member_after_one_record(site)
     consumer.seek("t", 0, 110)
     until(lambda: consumer.position("t", 0) == 20)
     consumer.seek("t", 0, 11)
-    consumer.commit()
+    consumer.commit([record])
     assert consumer.committed("t", 0) == 11
 
 
-def test_a_commit_during_an_error_skips_nothing(site):
-    consumer, _ = member_after_one_record(site, ack_policy="after")
-    consumer.commit()
+def test_a_commit_during_an_error_stores_the_seek(site):
+    consumer, record = member_after_one_record(site, ack_policy="after")
+    consumer.commit([record])
     consumer.seek_to_end()
     try:
         int("not a number")
     except ValueError:
         consumer.commit()
-    assert consumer.committed("t", 0) == 1
-    consumer.commit()
     assert consumer.committed("t", 0) == 20

@@ -40,7 +40,7 @@ class Colour(enum.Enum):
 @dataclass
 class Node:
     name: str
-    children: "list[Node]" = field(default_factory=list)
+    children: list[Node] = field(default_factory=list)
 
 
 @dataclass

@@ -21,6 +21,7 @@ from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest, HistoryLoss
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
+from ringlog.client.protocol.rates import PermitRequest
 from ringlog.client.protocol.record_counts import CountedPartition, CountRecordsRequest
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.retention import SlowestGroupsRequest
@@ -52,6 +53,7 @@ CASES = [
     Case(m.DeleteTopicRequest("doomed", b"", WAIT), "topic:doomed:delete"),
     Case(m.DescribeTopicRequest("t"), "topic:t:describe"),
     Case(m.AlterTopicRequest("t", {"retention.ms": "-1"}, WAIT), "topic:t:alter"),
+    Case(m.CheckAlterationRequest("t", {"retention.ms": "-1"}), "topic:t:describe"),
     Case(m.AddPartitionsRequest("growing", 2, WAIT), "topic:growing:alter"),
     Case(m.InitProducerIdRequest()),
     Case(m.ProduceRequest(-1, WAIT, [m.ProducePartition("t", b"", 0)]), "topic:t:write"),
@@ -90,6 +92,7 @@ CASES = [
     ),
     Case(g.SettleRequest("g", MEMBER, 1, []), "group:g:read", "UNKNOWN_MEMBER"),
     Case(g.AcquireRequest("g", MEMBER, 1, 1, 0), "group:g:read", "UNKNOWN_MEMBER"),
+    Case(PermitRequest("g", MEMBER, 1, 1, 0), "group:g:read", "UNKNOWN_MEMBER"),
     Case(
         g.CommitOffsetsRequest("g", MEMBER, 1, [g.CommitPartition("t", b"", 0, 0)]),
         CONSUME,
@@ -157,7 +160,7 @@ UNAUDITED = re.compile(
     # These change nothing.
     "Describe|List|Fetch|Export|Digest|Versions|CheckPassword|"
     # The flow of records, which is too frequent to be logged.
-    "Produce|Init|GroupHeartbeat|Settle|Acquire|CommitOffsets|HoldAcks|EndTransaction|"
+    "Produce|Init|GroupHeartbeat|Settle|Acquire|Permit|CommitOffsets|HoldAcks|EndTransaction|"
     "MirrorAppend|ImportGroups|ReportDifferences"
 )
 

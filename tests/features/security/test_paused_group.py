@@ -30,7 +30,7 @@ def test_others_see_only_the_class_of_the_exception(tmp_path):
             try:
                 until(lambda: admin.list_groups() and "anna earns" in why(reader))
                 for key in (watcher, outsider):
-                    text = until(lambda key=key: "paused" in (found := why(key)) and found)
+                    text = until(lambda key=key: "slowed down" in (found := why(key)) and found)
                     assert text.endswith(": ConnectionRefusedError")
             finally:
                 worker.close()

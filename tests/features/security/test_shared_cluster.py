@@ -112,7 +112,7 @@ def test_the_rights_to_purge_and_redrive_allow_nothing_else(broker, admin):
         for wrong in (request("audit"), request(offset=1), request(topic="wages")):
             assert error_of(client, wrong)
         assert [error_of(client, request()) for _ in range(2)] == [None, None]
-        admin.alter_topic("orders", {"cleanup.policy": "compact"})
+        admin.alter_topic("orders", {"cleanup.policy": "compact"}, accept_loss=True)
         assert "compacted" in error_of(client, request()).cause
     assert admin.describe_topic("orders").partitions[0].log_end == 3
 

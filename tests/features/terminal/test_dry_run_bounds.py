@@ -9,7 +9,6 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.testing import LocalBroker
-from ringlog.tools.cli.dry_runs import BOUND_NOTE
 from tests.features.terminal.conftest import fail_records
 from tests.fixtures.waiting import until
 
@@ -51,6 +50,7 @@ class Trial:
             return {(one.partition, one.offset) for one in consumer.replay(self.topic)}
 
     def run(self, line):
+        line += " --accept-loss" if line.startswith("topic alter") else ""
         code, out, err = self.piped(*line.split(), "-b", self.address)
         assert code == 0, err
         return out + err
@@ -71,7 +71,7 @@ class Trial:
 
 def check(text, pattern, real, *, is_exact=False):
     figure = int(re.search(pattern, text)[1])
-    assert figure == real if is_exact else figure >= real and BOUND_NOTE in text, (text, real)
+    assert figure == real if is_exact else figure >= real and "upper bounds" in text, (text, real)
 
 
 @pytest.fixture(params=range(3))
@@ -95,7 +95,7 @@ def test_a_lower_size_limit(trial):
 
 def test_a_lower_age_limit(trial):
     said = trial.compare(f"topic alter {trial.topic} --config retention.ms=3d")
-    assert ("backfilled records are deleted later" in said) == ("about 0 of" not in said)
+    assert "backfilled records are deleted later" in said
     line = f"topic alter {trial.topic} --config retention.ms=1"
     trial.compare(line, lambda: all(row.log_start == row.log_end for row in trial.rows()))
 
@@ -136,7 +136,7 @@ def test_the_real_change_gives_the_exact_surplus(trial):
     surplus_mb = sum(size - 100_000 for size in sizes) / 1e6
     said = trial.run(f"topic alter {trial.topic} --config retention.bytes=100kB")
     assert f"({surplus_mb:,.1f} MB)" in said
-    assert "so all records of a partition over the limit are counted" in said
+    assert "a size limit or compaction counts all records of a partition" in said
 
 
 def test_the_real_change_gives_megabytes_if_a_part_has_expired(broker, piped):

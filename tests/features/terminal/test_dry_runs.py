@@ -24,9 +24,10 @@ def dry_run(shop, broker, piped):
         code, out, err = piped(*line.split(), "--dry-run", "-b", broker.address)
         note = f"{BOUND_NOTE}\n" if re.search(r"\d records?\b", out + err) else ""
         assert code == 0
-        if "alter" in line:  # it may explain its counts first
-            err = err[err.index(note or "nothing") :]
-        assert err == f"{note}nothing was changed\n"
+        if "alter" in line:  # it explains its counts in other words
+            assert ("upper bounds" in err) == bool(note)
+        else:
+            assert err == f"{note}nothing was changed\n"
         assert state() == before
         cluster, *lines = out.splitlines()
         assert cluster == f"cluster {shop.describe_cluster().cluster_id} at {broker.address}"
@@ -79,13 +80,11 @@ def test_topic_alter(dry_run, shop):
         "would change retention.ms of orders from 1d to 7d",
         "no record would be deleted",
     ]
-    assert (
-        "compaction would delete"
-        in dry_run("topic alter orders --config cleanup.policy=compact")[1]
-    )
     both = "--config cleanup.policy=compact,delete --config retention.ms=1h"
     assert "would delete up to about 10 of 10 records" in dry_run(f"topic alter orders {both}")
-    shop.alter_topic("orders", {"cleanup.policy": "compact", "retention.bytes": 0})
+    shop.alter_topic(
+        "orders", {"cleanup.policy": "compact", "retention.bytes": 0}, accept_loss=True
+    )
     assert "up to about 10 of 10" in dry_run("topic alter orders --config cleanup.policy=delete")[1]
     assert "at least 1 replica" in dry_run("topic alter --all --replication-factor 1")[0]
 
@@ -110,7 +109,7 @@ def test_topic_alter(dry_run, shop):
 def test_more_compaction_names_the_groups_that_can_lose_records(
     before, change, shop, broker, piped
 ):
-    shop.alter_topic("orders", {"cleanup.policy": "compact", **before})
+    shop.alter_topic("orders", {"cleanup.policy": "compact", **before}, accept_loss=True)
     _, out, err = piped(
         "topic", "alter", "orders", "--config", change, "--dry-run", "-b", broker.address
     )
@@ -120,12 +119,9 @@ def test_more_compaction_names_the_groups_that_can_lose_records(
     assert "  mail would lose 6 unprocessed records" in lines
 
 
-def test_a_pipe_gains_lines_only_in_place_of_a_false_promise(dry_run, shop, broker):
+def test_each_kind_of_deletion_has_the_same_sentences(dry_run, shop, broker):
     with BatchProducer(broker.address) as producer:
         producer.send("orders", b"backfilled", key="ben", partition=1, timestamp_ms=1)
-    assert dry_run("topic alter orders --config cleanup.policy=compact")[1:] == [
-        "compaction would delete all but the newest record of each key"
-    ]
     losses = [
         "would delete up to about 11 of 11 records",
         "would keep its 3 pending dead letters",
@@ -133,14 +129,24 @@ def test_a_pipe_gains_lines_only_in_place_of_a_false_promise(dry_run, shop, brok
         "  billing would lose 1 unprocessed record",
         "  mail would lose 7 unprocessed records",
     ]
+    assert dry_run("topic alter orders --config cleanup.policy=compact")[1:] == losses
     lower = "topic alter orders --config retention.bytes=0 --config retention.ms=1h"
     assert dry_run(lower)[2:] == losses
-    shop.alter_topic("orders", {"cleanup.policy": "compact,delete"})
+    shop.alter_topic("orders", {"cleanup.policy": "compact,delete"}, accept_loss=True)
     assert dry_run(lower)[2:] == losses
-    assert dry_run("topic alter orders --config segment.ms=1s")[1:] == [
-        "compaction would delete replaced records or tombstones sooner",
-        *losses,
-    ]
+    assert dry_run("topic alter orders --config segment.ms=1s")[1:] == losses
+
+
+def test_a_setting_that_may_cost_a_group_its_tombstones_is_refused(shop, broker, piped):
+    shop.alter_topic("orders", {"cleanup.policy": "compact"}, accept_loss=True)
+    words = ("topic", "alter", "orders", "--config", "delete.retention.ms=9d", "-b", broker.address)
+    for options in ((), ("--yes",)):
+        code, _, err = piped(*words, *options)
+        assert code
+        assert "not finished: mail (up to 6); compaction would delete tombstones" in err
+    assert "delete.retention.ms" not in shop.describe_topic("orders").overrides
+    assert piped(*words, "--accept-loss").code == 0
+    assert "delete.retention.ms" in shop.describe_topic("orders").overrides
 
 
 def test_a_transaction_elsewhere_changes_no_sentence(dry_run, shop, broker):

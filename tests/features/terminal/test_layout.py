@@ -7,8 +7,8 @@ import pytest
 from rich.cells import cell_len
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.client.runtime.units import with_unit
 from ringlog.tools.cli.terminal import layout
-from ringlog.tools.cli.terminal.settings import with_unit
 from tests.features.terminal.conftest import fail_records
 from tests.fixtures.terminals import in_terminal
 from tests.fixtures.waiting import until

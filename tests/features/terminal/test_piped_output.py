@@ -28,6 +28,7 @@ def transcript(piped, address, commands):
         text += f"$ {line}\n{out}--- standard error\n{err}--- exit code {code}\n"
     text = text.replace(f" -b {address}", "")  # a suggested command has gained its options
     text = text.replace(', "gaps": []', "")  # a new field, which scripts can ignore
+    text = text.replace(', "busy": ""', "")
     text = re.sub(f"{NEW_FIELDS}|{NEW_MESSAGES}", "", text)
     for pattern, fixed in VARYING.items():
         text = re.sub(pattern, fixed, text)
@@ -42,6 +43,7 @@ def test_piped_output_json_and_exit_codes_are_unchanged(shop, broker, piped):
     # A redrive went to all groups then, and its warning named the option against that.
     pinned = pinned.replace("even with --only-this-group, Kafka clients must", "they must")
     pinned = pinned.replace("again: mail;", "again if they use Kafka clients: mail;")
+    pinned = pinned.replace("the lower retention will", "the change will")
     assert transcript(piped, broker.address, commands) == pinned
 
 

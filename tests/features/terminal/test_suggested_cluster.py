@@ -226,11 +226,13 @@ def handle(record: Record):
 """
 
 
-def test_the_log_of_a_workers_process_changes_only_in_ringlogs_words(staging, tmp_path):
+def test_the_log_of_a_workers_process_changes_only_in_ringlogs_words(staging, broker, tmp_path):
     (tmp_path / "app.py").write_text(HANDLER)
     log = tmp_path / "log"
     log.touch()
     words = "worker app:handle --topic orders --topic later --group new --processes 1"
+    with BatchProducer(broker.address) as producer:  # the third failure in a row is reported
+        producer.send_many("orders", [b"{}"] * 3, [b"x", b"y", b"z"], partition=0)
     shell = environment(XDG_CONFIG_HOME=str(tmp_path))
     with subprocess.Popen(
         command("--context", "staging", *words.split()), cwd=tmp_path, env=shell
@@ -238,7 +240,7 @@ def test_the_log_of_a_workers_process_changes_only_in_ringlogs_words(staging, tm
         try:
             until(lambda: "ringlog topic create" in log.read_text(), log.read_text)
             assert staging("topic", "create", "later").code == 0
-            until(lambda: "paused after" in log.read_text(), log.read_text)
+            until(lambda: "slowed down after" in log.read_text(), log.read_text)
             until(lambda: "waiting" in staging("group", "describe", "new").out)
             assert LOOKS_LIKE_ADVICE in staging("group", "describe", "new").err
             groups = in_terminal("group", "list", "--context", "staging", **shell)

@@ -57,7 +57,7 @@ def create(broker, partitions=2, **config):
 
 def alter(broker, config):
     with Admin(broker.address) as admin:
-        admin.alter_topic("t", config)
+        admin.alter_topic("t", config, accept_loss=True)
 
 
 def value_of(partition, number, word=b"record"):

@@ -180,9 +180,10 @@ def test_confluent_kafka_aborts_while_the_last_commit_waits_for_a_marker(broker,
     producer.begin_transaction()
     producer.produce("t", b"aborted")
     assert is_adding.wait(WAIT_TIMEOUT_S)
+    # librdkafka aborts only once the partition has been added, which needs the marker.
+    threading.Timer(1, is_reachable.set).start()
     producer.abort_transaction(WAIT_TIMEOUT_S)
 
-    is_reachable.set()
     producer.begin_transaction()
     producer.produce("t", b"last")
     producer.commit_transaction(WAIT_TIMEOUT_S)

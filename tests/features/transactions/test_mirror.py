@@ -93,8 +93,7 @@ def test_progress_waits_for_output_behind_an_open_transaction(pair):
     Writer(first.broker).commit(b"a", offsets=("billing", "input", 2))
     until(lambda: first.committed("billing") == {("input", 0): 2})
     with consumer_of(first.address, "input", group_id="plain") as consumer:
-        read(consumer, 5)
-        consumer.commit()
+        consumer.commit(read(consumer, 5))
     with pair.mirror():
         until(lambda: second.committed("plain") == {("input", 0): 5})
         assert (second.committed("billing"), second.values("t")) == ({}, [])

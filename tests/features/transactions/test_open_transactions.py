@@ -230,8 +230,7 @@ def test_the_lag_of_a_group_and_its_metrics(broker, admin, slow):
         return Scrape(broker.server.metrics_endpoint)(name, group="g", topic="t")
 
     with Consumer("t", group_id="g", bootstrap_servers=broker.address) as consumer:
-        until(lambda: consumer.poll(0.05))
-        consumer.commit()
+        consumer.commit(until(lambda: consumer.poll(0.05)))
         until(lambda: admin.describe_group("g").lag == 2)
         slow.send(OPEN)
         until(lambda: admin.describe_group("g").lag == 3)

@@ -184,7 +184,7 @@ def test_annotation_chooses_the_argument():
         ("shop:nothing", "has no 'nothing'"),
         ("shop:Order", "not a function"),
         ("shop:two", "one argument"),
-        ("shop:unknown", "annotation 'Missing'"),
+        ("shop:unknown", "annotation of shop:unknown.*'Missing'"),
         ("shop:generator", "generator"),
     ],
 )
@@ -241,7 +241,7 @@ def test_outage_uses_up_no_attempts(shop):
     shop.send(*({"total": total} for total in range(5)))
     (shop.folder / "down").touch()
     with shop.worker("charge", "--until-end", "--max-attempts", "3") as process:
-        logged(process, "paused after .* the database is down")
+        logged(process, "slowed down after .* the database is down")
         until(lambda: len(shop.lines("started")) > 5)
         (shop.folder / "down").unlink()
         assert process.wait(WAIT_TIMEOUT_S) == 0
@@ -253,7 +253,7 @@ def test_outage_on_a_quiet_topic_dead_letters_nothing(shop, function):
     shop.send({"total": 1})
     (shop.folder / "down").touch()
     with shop.worker(function, "--until-end") as process:
-        logged(process, "paused after an outage error.* the database is down")
+        logged(process, "the database is down")
         until(lambda: len(shop.lines("started")) > 4)
         (shop.folder / "down").unlink()
         assert process.wait(WAIT_TIMEOUT_S) == 0
@@ -280,7 +280,7 @@ def test_lone_failing_record_is_dead_lettered_with_its_traceback(shop, function)
     shop.send({"total": -1})
     with shop.worker(function, "--until-end") as process:
         assert process.wait(WAIT_TIMEOUT_S) == 3  # nothing has succeeded
-        assert b"paused" not in process.stderr.read()
+        assert b"slowed down" not in process.stderr.read()
     with Admin(shop.address) as admin:
         (letter,) = admin.list_dead_letters(shop.name, shop.name)
     assert (letter.attempts, letter.reason) == (4, "ValueError: the total is negative")

@@ -4,11 +4,14 @@ import gc
 import json
 import subprocess
 import sys
+import weakref
 
 import pytest
 
-from ringlog.client import BatchProducer, Consumer
+from ringlog.client import BatchProducer, Consumer, Record
 from ringlog.client.runtime import collector
+from ringlog.tools.cli.worker.function import Function
+from ringlog.tools.cli.worker.unfinished import UnfinishedCalls
 from tests.fixtures.clients import make_topic
 from tests.fixtures.processes import environment
 
@@ -89,3 +92,18 @@ def test_threshold_of_the_application_stays(own):
             assert gc.get_threshold() == (own, *before[1:])
     finally:
         gc.set_threshold(*before)
+
+
+class Order:
+    pass
+
+
+def test_batch_is_freed_when_its_call_has_ended():
+    """If the next call frees it, a quick function seems slow, and another thread decodes for it."""
+    function = Function(len, Order, is_async=False)
+    handle = UnfinishedCalls().tracking(function.handle_batch)
+    records = [Record(value=Order())]
+    order = weakref.ref(records[0].value)
+    assert handle(records) == 1
+    del records
+    assert order() is None

@@ -4,10 +4,13 @@ import signal
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
+from types import SimpleNamespace
 
 import pytest
 
 from ringlog.client import BatchProducer
+from ringlog.client.health import Health
+from ringlog.tools.cli.worker import dead_connection, watchdog
 from tests.features.worker.test_worker import address, logged, shop  # noqa: F401 fixtures
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -167,33 +170,6 @@ def test_no_record_is_blamed_for_a_lifespan_that_cannot_open(database):
     assert database.dead_letters() == 0
 
 
-def test_the_health_check_names_a_long_pause_and_still_passes(database):
-    with (database.folder / "shop.py").open("a") as module:
-        module.write("from ringlog.client.group.failures import pause\npause.LONG_PAUSE_MS = 200\n")
-    options = (
-        "--lifespan",
-        "shop:connect",
-        "--no-reopen-lifespan",
-        "--metrics-listen",
-        "127.0.0.1:0",
-    )
-    with database.worker("store", *options, "--retry-backoff", "0.06") as process:
-        get = partial(page, int(logged(process, r":(\d+)/metrics")[1]))
-        until(lambda: database.lines("done"))
-        assert get("/healthz") == (200, "ok\n")
-        set_server(database, "second")
-        send(database, *range(1, 20))
-        until(lambda: "--lifespan" in get("/healthz?verbose")[1])
-        assert get("/healthz") == (200, "ok\n")
-        status, text = get("/healthz?verbose")
-        assert status == 200
-        assert text.startswith("ok\nwaiting: ")
-        assert "the connection is closed" not in text
-        assert get("/readyz") == (200, "ok\n")
-        set_server(database, "first")
-        until(lambda: get("/healthz?verbose") == (200, "ok\n"))
-
-
 def test_the_lifespan_stays_open_while_a_call_is_running(database):
     (database.folder / "hold").touch()
     options = ("--lifespan", "shop:connect", "--concurrency", "3", "--max-processing", "4")
@@ -258,3 +234,67 @@ def test_a_job_that_is_stopped_during_its_restart_exits_with_the_signals_code(sh
     options = ("--until-end", "--max-processing=1", "--max-attempts=20", "--lifespan=shop:stops")
     with shop.worker("sleeps", *options) as process:
         assert process.wait(WAIT_TIMEOUT_S) == 128 + signal.SIGTERM
+
+
+CONNECTS_AT_IMPORT = """
+from ringlog.tools.cli.worker import dead_connection, restart
+dead_connection.FIRST_WAIT_S = restart.START_AGAIN_S = 0.2
+if server() == "down":
+    note("events", "refused")
+    raise ConnectionRefusedError
+note("events", "imported")
+connected_to = server()
+
+def store_in_module(number: int):
+    if connected_to != server():
+        raise BrokenPipeError("the connection is closed")
+    note("done", number)
+"""
+
+
+def test_a_service_without_a_lifespan_restarts_until_its_import_connects(database):
+    with (database.folder / "shop.py").open("a") as module:
+        module.write(CONNECTS_AT_IMPORT)
+    with database.worker("store_in_module", "--concurrency", "2") as process:
+        until(lambda: database.lines("done"))
+        set_server(database, "down")
+        send(database, 1, 2, 3)
+        until(lambda: database.lines("events").count("refused") >= 2)
+        set_server(database, "second")
+        until(lambda: {"1", "2", "3"} <= set(database.lines("done")))
+        assert process.poll() is None
+    assert database.lines("events").count("imported") == 2
+    assert database.dead_letters() == 0
+
+
+def test_a_drivers_errors_restart_no_worker_that_only_waits_for_its_broker(monkeypatch):
+    def health():
+        asked.append(True)
+        return Health("waiting", 0, "the group coordinator is not responding", "")
+
+    asked, restarts = [], []
+    consumer = SimpleNamespace(health=health, group_settings=dict, _has_failing_calls=False)
+    connection = SimpleNamespace(is_due=True, restarts=0)
+    monkeypatch.setattr(watchdog, "CHECK_S", 0.01)
+    watching = watchdog.Watchdog(bool, connection, may_restart_hung=True).watching
+    with watching(consumer, restarts.append):
+        until(lambda: restarts or len(asked) > 4)
+    assert restarts == []
+
+
+def test_restarts_come_at_growing_intervals(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now_s)
+    monkeypatch.setattr(dead_connection, "time", clock)
+    due_s = []
+    for restarts in range(3):
+        now_s = 0
+        connection = dead_connection.DeadConnection(restarts, ())
+        while not connection.is_due:
+            connection.note(BrokenPipeError())
+            now_s += 5
+        due_s.append(now_s)
+    assert due_s == [60, 120, 240]
+    for quiet_s, restarts in ((600, 2), (1_000, 0)):
+        now_s += quiet_s
+        connection.note(BrokenPipeError())
+        assert (connection.restarts, connection.is_due) == (restarts, False)

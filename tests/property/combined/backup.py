@@ -128,7 +128,9 @@ def _offload(run):
     """Move all records to the store. A compacted topic cannot be tiered."""
     run.note("tiered")
     run.system.admin.alter_topic(
-        TOPIC, {"remote.storage.enable": "true", "retention.ms": "7d", "local.retention.ms": 1}
+        TOPIC,
+        {"remote.storage.enable": "true", "retention.ms": "7d", "local.retention.ms": 1},
+        accept_loss=True,
     )
     broker = run.system.broker
     rounds_until(broker, lambda: not any(row.size_bytes for row in rows(broker)))

@@ -236,7 +236,7 @@ def extend_retention(run):
     """Write just after retention was extended, when the standby may still have the old setting."""
     if "delete" not in run.model.policy:
         return
-    run.system.admin.alter_topic(TOPIC, {"retention.ms": 1})
+    run.system.admin.alter_topic(TOPIC, {"retention.ms": 1}, accept_loss=True)
     steps.expire_all(run)
     catch_up(run)
     run.set_mirror(is_on=True)

@@ -220,9 +220,11 @@ def consume(run, group=None, share=None):
         (log.due(group) - log.repeats(group)) & log.required() for log in model.logs
     ):
         with system.consumer(TOPIC, group_id=group, on_lost=id) as consumer:
+            done = []
             for record in until(lambda: consumer.poll(1), "a record"):
                 handle(record)
-            assert not consumer.commit()
+                done.append(record)
+            assert not consumer.commit(done)
         restart(run)
     with system.consumer(TOPIC, group_id=group, on_lost=id) as consumer:
         if salt < 0.5:
@@ -383,10 +385,10 @@ def retention(run):
     admin, model = run.system.admin, run.model
     name, value = run.rng.choice([("retention.ms", 1), ("retention.bytes", 0)])
     run.note(name)
-    admin.alter_topic(TOPIC, {name: value})
+    admin.alter_topic(TOPIC, {name: value}, accept_loss=True)
     if "delete" in model.policy:
         expire_all(run)
-        admin.alter_topic(TOPIC, {name: None})
+        admin.alter_topic(TOPIC, {name: None}, accept_loss=True)
 
 
 def expire_all(run):

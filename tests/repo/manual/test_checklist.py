@@ -235,7 +235,7 @@ def test_a_service_waits_out_an_outage(service, local, form):
     address = (HOST, free_port())
     local.produce("parcels", *PARCELS)
     process = service(local, form, prefix=CALL_A_SERVER.format(address=address))
-    process.wait_for_log("has paused")
+    process.wait_for_log("has slowed down")
     time.sleep(5)  # longer than a record's four attempts take without a pause
     with socket.create_server(address), Admin(local.address) as admin:
         until(lambda: admin.describe_group("warehouse").lag == 0, lambda: process.log)
@@ -262,7 +262,7 @@ def test_a_changed_format_shows_in_the_dead_letters_and_in_the_exit_code(python)
     with LocalBroker(metrics_listen=f"{HOST}:0") as broker:
         broker.create_topic("labels")
         broker.produce("parcels", *(f"<item>{item}</item>" for item in ITEMS))
-        job = python(broker, "-c", program("guides/groups", "# print_labels.py"))
+        job = python(broker, "-c", program("reference/outputs", "# print_labels.py"))
         assert job.exit_code() == 1
         assert "TooManyDeadLetters: 10 of 10" in job.log
         assert broker.records("labels") == []
@@ -275,7 +275,7 @@ def test_an_outage_beyond_the_retention_loses_records_and_says_so(service):
         broker.produce("parcels", {"item": "before"})
         assert service(broker, "worker", "--until-end").exit_code() == 0
         broker.produce("parcels", *PARCELS)
-        admin.alter_topic("parcels", config={"retention.ms": "100"})
+        admin.alter_topic("parcels", config={"retention.ms": "100"}, accept_loss=True)
         until(lambda: broker.records("parcels") == [])
         admin.alter_topic("parcels", config={"retention.ms": "604800000"})
         broker.produce("parcels", {"item": "kept"})

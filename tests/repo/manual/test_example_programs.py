@@ -13,6 +13,7 @@ pytestmark = pytest.mark.cluster
 EXPECTED = {
     "async_worker.py": "quoted 100 parcels at 90000 cents\n",
     "envelope.py": "bookings: [('anna', 1250)]\n",
+    "background_jobs.py": "{'state': 'failed'}\n{'state': 'cancelled'}\n",
     "group_worker.py": "shipped the piano on attempt 2\ndead letters: 1\n",
     "ingest.py": "stored 20000 records",
     "outbox.py": "bookings: [12, 30]\n",
@@ -50,7 +51,7 @@ def test_example_succeeds_and_prints_its_result(name, broker, tmp_path):
     assert EXPECTED.get(name, "") in done.stdout
     if name == "pipeline.py":
         assert done.stdout.endswith("rows in the Delta table: 200\n")
-        assert "paused after an outage" in done.stderr
+        assert "slowed down after" in done.stderr
         again = run_example(name, broker, folder)
         assert again.stdout.endswith("rows in the Delta table: 200\n")
 

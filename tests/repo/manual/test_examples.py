@@ -11,7 +11,8 @@ from tests.repo.manual.steps import Run, steps_of
 
 # These need a database or a Django project. The tests of frameworks and the outbox run them.
 TESTED_ELSEWHERE = {"django", "flask", "outbox"}
-NEED_PEERS = {"guides/services", "guides/windows-and-joins"}  # FastAPI and Quix Streams
+# FastAPI and Quix Streams
+NEED_PEERS = {"guides/background-jobs", "guides/services", "guides/windows-and-joins"}
 PAGES = {
     f"{path.parent.name}/{path.stem}": path
     for pattern in ("docs/tutorial.md", "docs/guides/*.md", "docs/operations/*.md")

@@ -153,7 +153,7 @@ class Checks:
             return CheckResult(Outcome.TIMED_OUT, " ".join([name, *re.findall(r"\d+%", text)[-1:]]))
         return CheckResult(Outcome.INCONCLUSIVE, f"{name} exited with {code}: {text[-200:]!r}")
 
-    def _first_failure(self, process: "subprocess.Popen[bytes]", deadline_s: float) -> str | None:
+    def _first_failure(self, process: subprocess.Popen[bytes], deadline_s: float) -> str | None:
         """Wait for a test failure, process exit or the deadline. Return the failed test, if any."""
         begun = ""
         with self._journal.open() as journal:

@@ -23,7 +23,7 @@ from tests.unit.broker.core_bench import Bench
 class Links:
     """One broker's in-memory peer links. Control and bulk links go up and down together."""
 
-    def __init__(self, cluster: "ClusterBench", broker_id: int, life: int) -> None:
+    def __init__(self, cluster: ClusterBench, broker_id: int, life: int) -> None:
         self._cluster = cluster
         self._broker_id = broker_id
         self._connection = f"{broker_id}/{life}".encode()

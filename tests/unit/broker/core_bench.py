@@ -20,7 +20,7 @@ from ringlog.broker.core import BrokerCore
 from ringlog.broker.network.internal_client import InternalClient, NullInternalClient
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import broker_error, is_known
-from ringlog.broker.runtime.interface import FlushJob, J
+from ringlog.broker.runtime.interface import FlushJob
 from ringlog.broker.runtime.links import Links, NoPeers
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.client.errors import BrokerError, error_from
@@ -37,8 +37,6 @@ from ringlog.tools.simulator.cluster.virtual_runtime import run_worker_job
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
 
-T = TypeVar("T")
-R = TypeVar("R", bound=m.Message)
 NOW_MS = 1_700_000_000_000
 
 
@@ -75,7 +73,7 @@ class FakeReply:
         assert not self.done, "the request already has a response"
         self.error = error
 
-    def result(self, kind: type[R]) -> R:
+    def result[R: m.Message](self, kind: type[R]) -> R:
         """Return the response, or raise the error that the request failed with."""
         if self.error is not None:
             raise self.error
@@ -172,7 +170,7 @@ class Bench:
     def monotonic_ms(self) -> int:
         return self.clock_ms
 
-    def flush(
+    def flush[J: FlushJob](
         self,
         partition: TopicPartition,
         job: J,
@@ -192,7 +190,7 @@ class Bench:
         call = (partial(file.write, data, position), lambda _none, error: on_done(error))
         self.flushes.append(partial(run_worker_job, call))
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         self.calls.append(partial(run_worker_job, (fn, on_done)))
@@ -273,7 +271,7 @@ class Bench:
             reply.fail(broker_error(error))
         return reply
 
-    def request(
+    def request[R: m.Message](
         self, key: m.ApiKey, body: m.Message, kind: type[R], frames: Sequence[Buffer] = ()
     ) -> R:
         """Send a request, run all ready work and return the response."""
@@ -289,16 +287,16 @@ class Bench:
         assert stopped == [True]
         self.marks.flush()
 
-    def restarted(self) -> "Bench":
+    def restarted(self) -> Bench:
         """Stop the broker gracefully and return the restarted broker."""
         self.stop()
         return self.restart_on(self.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL))
 
-    def crashed(self, mode: CrashMode = CrashMode.LOSE_ALL, seed: int = 0) -> "Bench":
+    def crashed(self, mode: CrashMode = CrashMode.LOSE_ALL, seed: int = 0) -> Bench:
         """Crash the broker now and return the restarted broker."""
         return self.restart_on(self.disk.crash(random.Random(seed), mode))
 
-    def restart_on(self, disk: SimulatedDisk) -> "Bench":
+    def restart_on(self, disk: SimulatedDisk) -> Bench:
         """Start a new broker with the same settings on `disk`."""
         return Bench(disk, life=self.incarnation + 1, **self.settings)
 
@@ -392,7 +390,7 @@ class Bench:
 X = TypeVar("X", m.ProduceResult, m.FetchResult, m.ListOffsetsResult)
 
 
-def ok(result: X) -> X:
+def ok[X: (m.ProduceResult, m.FetchResult, m.ListOffsetsResult)](result: X) -> X:
     """Return a partition result, or raise the error that it contains."""
     if result.error is not None:
         raise error_from(result.error)

@@ -61,7 +61,7 @@ class RecordingReplicaEvents:
 class Node:
     """One broker's `Gossip`, its fake `PeerLinks` and the actual states of its replicas."""
 
-    def __init__(self, world: "World", broker_id: int, boot: int) -> None:
+    def __init__(self, world: World, broker_id: int, boot: int) -> None:
         self._world = world
         self.broker_id = broker_id
         self.boot = boot

@@ -54,7 +54,7 @@ class SocketBench:
     def _clock(self) -> int:
         return self.now_ms
 
-    def _make(self, kind: int) -> "zmq.Socket[bytes]":
+    def _make(self, kind: int) -> zmq.Socket[bytes]:
         self.sockets.append(Reactor.make_socket(self.reactor, kind))
         return self.sockets[-1]
 
@@ -79,14 +79,14 @@ class SocketBench:
             time.sleep(0.001)
             self.run_iteration(step_ms)
 
-    def external_socket(self, kind: int) -> "zmq.Socket[bytes]":
+    def external_socket(self, kind: int) -> zmq.Socket[bytes]:
         """Create a ZeroMQ socket outside the reactor, to act as a client or peer."""
         sock: zmq.Socket[bytes] = self.stack.enter_context(self._context.socket(kind))
         sock.linger, sock.reconnect_ivl = 0, -1
         sock.rcvtimeo = sock.sndtimeo = TIMEOUT_S * 1000
         return sock
 
-    def dealer(self, endpoint: Endpoint) -> "zmq.Socket[bytes]":
+    def dealer(self, endpoint: Endpoint) -> zmq.Socket[bytes]:
         sock = self.external_socket(zmq.DEALER)
         sock.connect(f"tcp://{endpoint}")
         return sock

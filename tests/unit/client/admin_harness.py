@@ -1,7 +1,6 @@
 """Test harness that runs admin operations against a broker core on virtual time."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from ringlog.broker.groups.reconciler import RETARGET_MS
 from ringlog.client.admin.operations import AdminCalls
@@ -13,7 +12,6 @@ from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
 from tests.unit.broker.groups.group_broker import ScriptedMember, fill, group_broker, nack
 
-T = TypeVar("T")
 WAIT_MS = 6_000
 """Longer than a broker delays any response."""
 
@@ -33,7 +31,7 @@ class AdminHarness:
         self.lose: Callable[[Message], bool] = lambda _body: False
         """Returns True for the requests whose response should be lost."""
 
-    def run(self, call: Steps[T]) -> T:
+    def run[T](self, call: Steps[T]) -> T:
         """Run an operation and return its result."""
         return run(self, None, call)
 

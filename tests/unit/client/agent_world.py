@@ -1,6 +1,6 @@
 """Test harness that runs a `FetchAgent` synchronously against a fake client and leader."""
 
-from typing import TypeVar, cast
+from typing import cast
 
 from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch.io_driver import FetchAgent
@@ -13,8 +13,6 @@ from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import FetchWorld
-
-T = TypeVar("T")
 
 
 class FakeNetworkClient:
@@ -38,7 +36,7 @@ class FakeNetworkClient:
 class FakeClient:
     """A fake client whose `post` runs the harness on the calling thread."""
 
-    def __init__(self, world: "AgentWorld", metadata: MetadataCache) -> None:
+    def __init__(self, world: AgentWorld, metadata: MetadataCache) -> None:
         self.config = ClientConfig(("a:1",), request_timeout_ms=3_000)
         self.network = FakeNetworkClient(metadata)
         self.world = world
@@ -58,7 +56,7 @@ class AgentWorld(FetchWorld):
         self.drop_requests = False
         self.closed = False
 
-    def run_operation(self, call: Operation[T]) -> T:
+    def run_operation[T](self, call: Operation[T]) -> T:
         """Run an operation that may wait and invoke callbacks, but sends no requests itself."""
         return run(cast("Client", self.client), self.agent.changed, call)
 

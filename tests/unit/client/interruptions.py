@@ -80,10 +80,10 @@ class _Interruption:
             sys.settrace(None)
             gc.enable()
 
-    def _trace(self, frame: types.FrameType, _event: str, _argument: object) -> "TraceFunction":
+    def _trace(self, frame: types.FrameType, _event: str, _argument: object) -> TraceFunction:
         code, is_place = frame.f_code.co_code, False
 
-        def step(frame: types.FrameType, event: str, _argument: object) -> "TraceFunction":
+        def step(frame: types.FrameType, event: str, _argument: object) -> TraceFunction:
             nonlocal is_place
             if event == "opcode":
                 if is_place:

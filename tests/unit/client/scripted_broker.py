@@ -87,7 +87,7 @@ class ScriptedBroker:
     def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
-    def __enter__(self) -> "ScriptedBroker":
+    def __enter__(self) -> ScriptedBroker:
         return self
 
     def __exit__(self, *_: object) -> None:

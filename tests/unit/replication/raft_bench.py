@@ -53,7 +53,7 @@ class Replica:
     state saves that are queued after them.
     """
 
-    def __init__(self, bench: "Bench", name: str, voters: list[str] | None) -> None:
+    def __init__(self, bench: Bench, name: str, voters: list[str] | None) -> None:
         self.bench = bench
         self.name = name
         self.root = MemoryDirectory()

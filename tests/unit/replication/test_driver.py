@@ -129,7 +129,7 @@ class World:
         on_done(job, error)
         return sync
 
-    def begin(self) -> "World":
+    def begin(self) -> World:
         """Start the driver and commit the term-start entry."""
         self.driver.start(0)
         state, saved = self.saves.pop()

@@ -1,6 +1,7 @@
 """In compiled code, a usual record causes no call of a Python function."""
 
 import sys
+import threading
 from collections import Counter
 
 import pytest
@@ -61,6 +62,28 @@ def test_acks(broker):
         consumer._in_flight.last = block
         assert_few_calls(lambda: [consumer.ack(Record(*where, offset)) for offset in ROWS])
     assert all(block.marks)
+
+
+@pytest.mark.parametrize("form", ["run", "run_batches"])
+def test_text_keys_and_returned_values(broker, form):
+    with Admin(broker.address) as admin:
+        admin.create_topic("t", partitions=1)
+    with BatchProducer(broker.address, linger_ms=60_000) as producer:
+        producer.send_many("t", [b"{}"] * COUNT, [b"key"] * COUNT)
+    settings = {"key_deserializer": bytes.decode, "value_deserializer": "json"}
+    calls = Counter()
+
+    def note(frame, event, _):
+        calls[frame.f_code.co_qualname] += event == "call"
+
+    with Consumer("t", group_id="g", bootstrap_servers=broker.address, **settings) as consumer:
+        threading.setprofile_all_threads(note)
+        try:
+            getattr(consumer, form)(id, until_end=True)
+        finally:
+            threading.setprofile_all_threads(None)
+    assert calls["Workers._handle"]
+    assert not {"from_json", "CallEnds.wait", "with_parsed_values"} & {*calls}
 
 
 def test_int_key_is_its_text_and_int_value_is_refused(broker):

@@ -25,6 +25,7 @@ from ringlog.archive.span_tree import SpanTree
 from ringlog.archive.target import Batch, Chunk, Target, Topic
 from ringlog.broker.backup.uploader import PACK_BYTES, SPAN_PACKS
 from ringlog.client import BatchProducer
+from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import BackupRequest, BackupStatus
@@ -109,7 +110,7 @@ class _Trial:
         """Move the logs past the offsets of these spans, and list those in the next catalogue."""
         _wait_for(lambda: len(self._admin.describe_cluster().brokers) == len(self._cluster.brokers))
         end = spans * SPAN_OFFSETS
-        last = (end - 1).to_bytes(8) + encode_batch([b"last"], timestamps=_now_ms())[8:]
+        last = (end - 1).to_bytes(8) + encode_batch([b"last"], timestamps=wall_ms())[8:]
         with Target(self._config) as target:
             target.open([Topic(TOPIC, "bench", self._partitions, _CONFIG)])
             chunk = Chunk([Batch(end - 1, end, last)], end)
@@ -152,7 +153,7 @@ class _Trial:
         return self._client.call(AT_CONTROLLER, request).expect(BackupStatus)
 
     def _round(self, *, is_reset: bool = False) -> None:
-        request = BackupRequest(_now_ms(), is_full=is_reset, is_reset=is_reset)
+        request = BackupRequest(wall_ms(), is_full=is_reset, is_reset=is_reset)
         _wait_for(lambda: self._ask(request).is_done)
 
     def _expire(self) -> None:
@@ -229,10 +230,6 @@ def _span(name: str, copy: Copy, number: int, count: int) -> Span:
 def _file_bytes(pid: int) -> int:
     fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     return int(fields["rchar"]) + int(fields["wchar"])
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
 
 
 def _wait_for(condition: Callable[[], object]) -> None:

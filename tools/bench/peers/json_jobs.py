@@ -2,13 +2,16 @@
 
 Each read is timed from its first record, and a group's read ends with its commit. Every run adds up
 a field of all values, and the sum is checked. In a group, every side calls a handler for that.
+Batches are timed from the first call to the last, because ringlog's side is a whole worker process.
 """
 
 import json
+import subprocess
+import sys
 import time
 import uuid
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
@@ -18,6 +21,8 @@ import msgspec
 
 from ringlog.client import BatchProducer, Consumer, Record
 from ringlog.tools.bench.comparison import Comparison, Side, compare
+from ringlog.tools.bench.jobs.workers import worker_environment
+from ringlog.tools.bench.peers import batch_job
 from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, invalid
 from ringlog.tools.bench.peers.entrant import Entrant
 from ringlog.tools.bench.peers.kafka_driver import CONSUME_RECORDS, QUEUE_RECORDS, SENDS_PER_POLL
@@ -57,9 +62,13 @@ class _Tally:
     def rate(self) -> float:
         """Check what was read, and return records per second."""
         seconds = time.perf_counter() - self.began_s
-        if self.left or self.total != sum(event["id"] for event in self._events):
-            raise invalid("the records that were read differ from those that were sent")
-        return len(self._events) / seconds
+        return _checked_rate(self._events, len(self._events) - self.left, self.total, seconds)
+
+
+def _checked_rate(events: _Events, count: int, total: int, seconds: float) -> float:
+    if count != len(events) or total != sum(event["id"] for event in events):
+        raise invalid("the records that were read differ from those that were sent")
+    return count / seconds
 
 
 class _Jobs:
@@ -104,6 +113,21 @@ class _RinglogJobs(_Jobs):
             consumer.commit()
             return tally.rate()
 
+    def batches(self) -> float:
+        words = ["worker", f"{batch_job.__name__}:add", "--batch", str(CONSUME_RECORDS)]
+        words += ["--topic", self.topic, "--group", uuid.uuid4().hex, "--until-end"]
+        done = subprocess.run(
+            [sys.executable, "-m", "ringlog", *words],
+            env=worker_environment(self.address),
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        if done.returncode:
+            raise invalid(f"the worker has failed: {done.stderr[-500:]}")
+        count, total, seconds = done.stdout.split()
+        return _checked_rate(self.events, int(count), int(total), float(seconds))
+
     def replay(self) -> float:
         tally = _Tally(self.events)
         with Consumer(bootstrap_servers=self.address, value_deserializer="json") as consumer:
@@ -144,9 +168,8 @@ class _KafkaJobs(_Jobs):
             raise invalid(f"Kafka did not acknowledge {left:,} records")
         return len(self.events) / (time.perf_counter() - began_s)
 
-    def read(self, codec: str, *, in_group: bool) -> float:
-        tally = _Tally(self.events)
-        _, decode = _CODECS[codec]
+    @contextmanager
+    def _reader(self, *, in_group: bool) -> Iterator[Any]:
         settings = {
             "group.id": uuid.uuid4().hex,
             "auto.offset.reset": "earliest",
@@ -160,6 +183,23 @@ class _KafkaJobs(_Jobs):
             else:
                 partition = confluent_kafka.TopicPartition
                 consumer.assign([partition(self.topic, number, 0) for number in range(PARTITIONS)])
+            yield consumer
+
+    def batches(self, codec: str) -> float:
+        tally = batch_job.BatchTally()
+        _, decode = _CODECS[codec]
+        with self._reader(in_group=True) as consumer:
+            while left := len(self.events) - tally.count:
+                if not (messages := consumer.consume(min(CONSUME_RECORDS, left), TIMEOUT_S)):
+                    break
+                tally.add([decode(message.value()) for message in messages])
+            consumer.commit(asynchronous=False)
+        return _checked_rate(self.events, tally.count, tally.total, tally.seconds)
+
+    def read(self, codec: str, *, in_group: bool) -> float:
+        tally = _Tally(self.events)
+        _, decode = _CODECS[codec]
+        with self._reader(in_group=in_group) as consumer:
             while messages := consumer.consume(min(CONSUME_RECORDS, tally.left), TIMEOUT_S):
                 tally.began_s = tally.began_s or time.perf_counter()
                 if in_group:
@@ -190,6 +230,7 @@ def measure(entrants: Sequence[Entrant], runs: int) -> dict[str, Comparison]:
     sides = {
         "ingest": [Side("ringlog", ours.ingest)],
         "group": [Side("ringlog, run", ours.run), Side("ringlog, poll", ours.poll)],
+        "batches": [Side("ringlog", ours.batches)],
         "replay": [Side("ringlog", ours.replay)],
     }
     for entrant in entrants:
@@ -201,6 +242,7 @@ def measure(entrants: Sequence[Entrant], runs: int) -> dict[str, Comparison]:
             name = f"{entrant.broker.name}, {codec}"
             sides["ingest"].append(Side(name, partial(theirs.ingest, codec)))
             sides["group"].append(Side(name, partial(theirs.read, codec, in_group=True)))
+            sides["batches"].append(Side(name, partial(theirs.batches, codec)))
             sides["replay"].append(Side(name, partial(theirs.read, codec, in_group=False)))
     value_bytes = len(msgspec.json.encode(events)) // len(events)
     run = partial(compare, runs=runs, records=len(events), value_bytes=value_bytes)

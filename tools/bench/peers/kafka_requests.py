@@ -113,9 +113,7 @@ class _Connection:
 class SmallRequests:
     """Connections to the leaders of a new topic, which each keep one request in flight."""
 
-    def __init__(
-        self, stack: ExitStack, driver: "KafkaDriver", topic: str, partitions: int
-    ) -> None:
+    def __init__(self, stack: ExitStack, driver: KafkaDriver, topic: str, partitions: int) -> None:
         """Create the topic, and connect until `stack` closes."""
         driver.create_topic(topic, partitions)
         self._driver = driver

@@ -104,7 +104,7 @@ class _FilledBroker:
             for first, last in ends.values():
                 check_stored(first.result(0), last.result(0), records)
 
-    def restart(self, end: Callable[[], None]) -> "_Restart":
+    def restart(self, end: Callable[[], None]) -> _Restart:
         with watched_broker(self.broker):
             written_s = _seconds(lambda: self.send(1, b"x"))
         ended_s = _seconds(end)

@@ -32,7 +32,7 @@ data_dir = click.option(
 )
 
 
-def option(name: str, default: int, kind: "click.ParamType[Any]", text: str) -> Option:
+def option(name: str, default: int, kind: click.ParamType[Any], text: str) -> Option:
     """Return an option that shows its default."""
     return click.option(name, type=kind, default=default, show_default=True, help=text)
 

@@ -49,4 +49,4 @@ def resume(bootstrap_servers: str | None) -> None:
 
 def print_balancer(found: BalancerStatus) -> None:
     """Print the balancer's state in one line."""
-    print_text(f"balancer ({found.mode}): {found.text}")
+    print_text(f"balancer: {found.text} (mode {found.mode})")

@@ -3,6 +3,7 @@
 import contextlib
 import time
 from collections.abc import Sequence
+from functools import partial
 
 import click
 import msgspec
@@ -40,6 +41,10 @@ SHOWN_MOVES = 20
 POLL_INTERVAL_S = 0.5
 """Seconds between polls while `apply --wait` waits for a plan."""
 
+_broker_option = partial(
+    click.option, "--broker", "broker_id", cls=LastOne, type=int, required=True
+)
+
 
 class NoSuchPlan(RinglogError):
     """No stored plan has the given ID."""
@@ -56,9 +61,7 @@ def group() -> None:
 
 
 @group.command()
-@click.option(
-    "--broker", "broker_id", cls=LastOne, type=int, required=True, help="ID of the new broker."
-)
+@_broker_option(help="ID of the new broker.")
 @bootstrap_option
 @json_option
 def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
@@ -71,14 +74,7 @@ def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> Non
 
 
 @group.command()
-@click.option(
-    "--broker",
-    "broker_id",
-    cls=LastOne,
-    type=int,
-    required=True,
-    help="ID of the broker to remove.",
-)
+@_broker_option(help="ID of the broker to remove.")
 @bootstrap_option
 @json_option
 def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
@@ -91,14 +87,7 @@ def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool
 
 
 @group.command()
-@click.option(
-    "--broker",
-    "broker_id",
-    cls=LastOne,
-    type=int,
-    required=True,
-    help="ID of the broker to replace.",
-)
+@_broker_option(help="ID of the broker to replace.")
 @click.option("--by", cls=LastOne, type=int, required=True, help="ID of the replacement broker.")
 @bootstrap_option
 @json_option
@@ -112,14 +101,7 @@ def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: 
 
 
 @group.command()
-@click.option(
-    "--broker",
-    "broker_id",
-    cls=LastOne,
-    type=int,
-    required=True,
-    help="ID of the broker to change.",
-)
+@_broker_option(help="ID of the broker to change.")
 @click.option(
     "--weight", "new_weight", type=int, required=True, help="New relative weight; 1 is normal."
 )

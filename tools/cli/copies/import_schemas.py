@@ -35,7 +35,7 @@ class Schemas:
         if self.url is not None:
             require_extra("--source-registry", "schemas", "fastavro", "avro", "uvicorn")
 
-    def conflicts(self, run: "KafkaImport", target: Target) -> list[str]:
+    def conflicts(self, run: KafkaImport, target: Target) -> list[str]:
         """Return why the records could be read with the wrong schemas. Nothing is changed."""
         if self.is_left_out:
             return []
@@ -52,7 +52,7 @@ class Schemas:
         )
         return [text]
 
-    def copy(self, run: "KafkaImport", target: Target) -> None:
+    def copy(self, run: KafkaImport, target: Target) -> None:
         """Copy the schemas that the source has now, if asked to. Raises ImportRefused."""
         if self.url is not None:
             with self._registries(self.url, with_target=True) as registries:
@@ -61,7 +61,7 @@ class Schemas:
             raise ImportRefused(conflicts[0])
 
     @contextmanager
-    def _registries(self, url: str, *, with_target: bool) -> Iterator["RegistryImport"]:
+    def _registries(self, url: str, *, with_target: bool) -> Iterator[RegistryImport]:
         """Run an instance of the target's registry, beside any others, to check each id."""
         # Imported late, because they need the extra.
         from ringlog.schemas import SchemaRegistry

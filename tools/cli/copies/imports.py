@@ -174,15 +174,15 @@ def _client_config(target: str, credentials: str | None) -> ClientConfig:
 
 
 def _dry_run(
-    run: "KafkaImport", target: Target, schemas: Schemas
-) -> tuple[list["TopicSummary"], list[str]]:
+    run: KafkaImport, target: Target, schemas: Schemas
+) -> tuple[list[TopicSummary], list[str]]:
     topics, problems = run.dry_run()
     return topics, problems + schemas.conflicts(run, target)
 
 
 def _copy(
-    run: "KafkaImport", target: Target, schemas: Schemas
-) -> tuple[list["TopicSummary"], list[str]]:
+    run: KafkaImport, target: Target, schemas: Schemas
+) -> tuple[list[TopicSummary], list[str]]:
     schemas.copy(run, target)  # a conflict is found before any record is copied
     run.copy_all()
     if schemas.url is not None:
@@ -200,7 +200,7 @@ def _connected(
     *,
     insecure: bool,
     is_patient: bool,
-) -> Iterator[tuple["KafkaImport", Target]]:
+) -> Iterator[tuple[KafkaImport, Target]]:
     # Imported late, because they need the extra.
     from ringlog.services.kafka_import.connection import KafkaConnection, logs_in, read_properties
     from ringlog.services.kafka_import.importer import KafkaImport
@@ -222,7 +222,7 @@ def _connected(
 
 
 def _follow(
-    connect: Callable[..., AbstractContextManager[tuple["KafkaImport", Target]]],
+    connect: Callable[..., AbstractContextManager[tuple[KafkaImport, Target]]],
     schemas: Schemas,
 ) -> dict[str, Topic]:
     """Copy until an interrupt, and return the open topics. The connections are not reused."""
@@ -260,7 +260,7 @@ def _progress() -> Callable[[int, int], None]:
 
 
 def _report(
-    topics: list["TopicSummary"],
+    topics: list[TopicSummary],
     warnings: list[str],
     problems: list[str],
     *,

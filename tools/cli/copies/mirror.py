@@ -5,7 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -41,8 +41,6 @@ from ringlog.tools.cli.options import (
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say, without_warnings
 from ringlog.tools.launch.repeated_options import AnyPattern, LastServers
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 _ADDRESSES = "HOST:PORT[,...]"
 
 _target_option = click.option(
@@ -54,7 +52,7 @@ _target_option = click.option(
 )
 
 
-def _credentials_options(function: F) -> F:
+def _credentials_options[F: Callable[..., Any]](function: F) -> F:
     """Add `--credentials`, and its overrides for each site."""
     for site in ("target", "source"):
         text = f"Key file for the {site}. Default: --credentials."
@@ -63,7 +61,7 @@ def _credentials_options(function: F) -> F:
     return click.option("--credentials", metavar="FILE", help=text)(function)
 
 
-def _arbiter_options(function: F) -> F:
+def _arbiter_options[F: Callable[..., Any]](function: F) -> F:
     """Add the options that secure the connection to the arbiter."""
     text = (
         "On a trusted network: send the arbiter's password without TLS, and copy from a site with "

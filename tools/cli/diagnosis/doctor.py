@@ -2,7 +2,6 @@
 
 import os
 import sys
-import time
 from collections.abc import Sequence
 from contextlib import closing
 
@@ -13,6 +12,7 @@ from ringlog.client import Admin
 from ringlog.client.cluster_info import BrokerInfo
 from ringlog.client.errors import AuthenticationFailed, NoBrokerReachable, RinglogError
 from ringlog.client.network.connections.zmq_transport import HUNG_UP, NOT_A_BROKER
+from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import BackupRequest, BackupStatus
@@ -137,15 +137,15 @@ def _query_broker(address: str) -> tuple[BrokerProbe, Sequence[BrokerInfo]]:
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
         connect_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as admin:
-        before_ms = _now_ms()
+        before_ms = wall_ms()
         try:
             answer = admin.describe_broker(address)
         except NoBrokerReachable as error:
             if not any(why.startswith((NOT_A_BROKER, HUNG_UP)) for _, why in error.reasons):
                 raise
             admin.describe_cluster()  # this retries, which reveals whether the cause is a key
-            before_ms, answer = _now_ms(), admin.describe_broker(address)
-        after_ms = _now_ms()
+            before_ms, answer = wall_ms(), admin.describe_broker(address)
+        after_ms = wall_ms()
         probes = BrokerProbe(address, answer, before_ms, after_ms, admin.cluster_status())
         return probes, admin.describe_cluster().brokers
 
@@ -156,7 +156,3 @@ def _reason(error: RinglogError) -> str:
     if isinstance(error, NoBrokerReachable) and error.reasons:
         return "; ".join(f"{reason}" for _address, reason in error.reasons)
     return one_line(error)
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000

@@ -3,7 +3,7 @@
 import inspect
 from collections.abc import Callable
 from contextlib import closing
-from typing import TYPE_CHECKING, ParamSpec, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 from click.core import ParameterSource
@@ -18,8 +18,6 @@ if TYPE_CHECKING:
 
     from ringlog._outbox.database import Database
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _ENGINE_HINT = (
     "name an engine or a function that returns it, such as shop:engine for shop.py in the current "
@@ -32,7 +30,7 @@ def command() -> None:
     """Publish the records that applications commit to their database."""
 
 
-def _database_options(function: Callable[P, R]) -> Callable[P, R]:
+def _database_options[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     """Add the options that choose the outbox."""
     function = click.option("--schema", metavar="NAME", help=HELP["schema"])(function)
     function = click.option(
@@ -49,7 +47,7 @@ def _database_options(function: Callable[P, R]) -> Callable[P, R]:
     )(function)
 
 
-def _open(database_url: str | None, engine: str | None, schema: str | None) -> "closing[Database]":
+def _open(database_url: str | None, engine: str | None, schema: str | None) -> closing[Database]:
     source = click.get_current_context().get_parameter_source("database_url")
     if engine is not None and source is ParameterSource.COMMANDLINE:
         raise click.UsageError("pass either --database-url or --engine")
@@ -63,7 +61,7 @@ def _open(database_url: str | None, engine: str | None, schema: str | None) -> "
     return closing(UrlDatabase(database_url or "", schema))
 
 
-def _load_engine(target: str) -> "Engine":
+def _load_engine(target: str) -> Engine:
     from sqlalchemy import Engine
 
     from ringlog.tools.cli.worker.function import import_object

@@ -9,7 +9,7 @@ from queue import Empty, SimpleQueue
 
 from ringlog._outbox.logs import log
 from ringlog._outbox.relay import Relay
-from ringlog.client.network import shutdown
+from ringlog.client.hooks import os_exit
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.worker.log_format import log_to_stderr
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
@@ -67,7 +67,7 @@ def _stopped_by_signals(relay: Relay, *, until_end: bool) -> Iterator[None]:
                 events.get(timeout=STOP_S)
         except Empty:
             log.warning("stopped while waiting; the next relay will finish the last batch")
-            shutdown.exit_now(Exit.FAILED if until_end else Exit.DONE)
+            os_exit.exit_now(Exit.FAILED if until_end else Exit.DONE)
 
     threading.Thread(target=exit_if_late, name="ringlog-stop", daemon=True).start()
     try:

@@ -363,6 +363,7 @@ def _read_without_group(
         on_lost=span.on_lost,
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
+        consumer._poller.deserializing.passes_chunked = True  # noqa: SLF001 it shows what is stored
         _assign_partitions(consumer, topics, span)
         consumer._poller.peek_for(peeked_group)  # noqa: SLF001 no program needs this
         for partition, offset in starts.items():

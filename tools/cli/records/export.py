@@ -313,7 +313,7 @@ def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
     return job.exported
 
 
-def _table_options(options: _Options) -> "TableOptions":
+def _table_options(options: _Options) -> TableOptions:
     from ringlog.services.delta import declared, exporter
 
     if options.raw and (options.column_type or options.avro_types):

@@ -1,7 +1,7 @@
 """`ringlog acl`: allow and deny operations, and list and remove the rules."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import click
 import msgspec
@@ -12,16 +12,13 @@ from ringlog.tools.cli.confirmation import confirm, yes_option
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import print_json, print_table, say
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 @click.group(name="acl")
 def command() -> None:
     """Allow and deny users operations on topics, groups and the cluster."""
 
 
-def _rule_options(function: Callable[P, R]) -> Callable[P, R]:
+def _rule_options[**P, R](function: Callable[P, R]) -> Callable[P, R]:
     pattern = "name, or a prefix followed by * (quote it). Repeatable."
     for option in (
         bootstrap_option,

@@ -2,31 +2,9 @@
 
 from collections.abc import Collection, Mapping
 
-from ringlog.client.runtime.units import DURATION, SIZE, quantity_of
+from ringlog.client.runtime.units import with_unit
 from ringlog.tools.cli.output import counted
 from ringlog.tools.cli.terminal import layout
-
-_UNITS = {
-    DURATION.name: ("d", "h", "m", "s", "ms"),
-    SIZE.name: ("TiB", "TB", "GiB", "GB", "MiB", "MB", "KiB", "kB", "B"),
-}
-_LARGEST = 2**63 - 1
-
-
-def with_unit(name: str, value: object) -> str:
-    """Return a setting's value in the largest unit that is exact: `7d` for 604800000 ms."""
-    text = str(value)
-    quantity = quantity_of(name)
-    if text == "-1" and name.startswith("retention."):
-        return "-1 (unlimited)"
-    if quantity is None or quantity.name not in _UNITS or not text.isdecimal() or text == "0":
-        return text or "(empty)"
-    if int(text) == _LARGEST:
-        return f"{text} (unlimited)"
-    unit = next(
-        one for one in _UNITS[quantity.name] if int(text) % quantity.units[one.lower()] == 0
-    )
-    return f"{int(text) // quantity.units[unit.lower()]}{unit}"
 
 
 def print_settings(

@@ -1,24 +1,24 @@
 """Import a worker's function, and derive its argument from the annotation."""
 
 import inspect
+import operator
 import os
 import pkgutil
 import sys
 import traceback
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+from annotationlib import Format
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, get_args, get_origin
 
 from ringlog.client import BadRecords, Record
 from ringlog.client.decisions import Undecodable
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
-from ringlog.client.group.batches import is_unchanged
 from ringlog.client.outputs.batch_results import serialized_batch
 from ringlog.client.outputs.results import awaited, must_await, serialized
 from ringlog.client.outputs.stage import check_output_handler
 from ringlog.client.runtime.current_records import current_records
+from ringlog.client.values.annotations import UNDEFINED_HINT, bare, evaluate, resolve
 from ringlog.envelope import Envelope
 
 _EXAMPLE = "for example billing:charge, for the function charge in billing.py"
@@ -30,25 +30,27 @@ class Function(NamedTuple):
 
     call: Callable[[Any], Any]
     annotation: object
-    """That of its first parameter, or of the items of a batch. `Any` if there is none."""
+    """The resolved type of its first parameter, or of a batch's items. `Any` if there is none."""
     is_async: bool
     has_output: bool = False
 
     @property
     def value_type(self) -> object:
         """The consumer's `value_type`, which is None if values stay bytes."""
-        if get_origin(self.annotation) is Record:
-            return get_args(self.annotation)[0]
-        return None if self.annotation in (Record, Envelope) else self.annotation
+        if self.parameter_class in (Record, Envelope):
+            return next(iter(get_args(bare(self.annotation))), None)
+        return self.annotation
 
     @property
-    def _takes_records(self) -> bool:
-        return Record in (self.annotation, get_origin(self.annotation))
+    def parameter_class(self) -> object:
+        """The annotation without its arguments, such as `Record` or `list`."""
+        kind = bare(self.annotation)
+        return get_origin(kind) or kind
 
     def handler(self, reject: Callable[[Record, Exception], object]) -> Callable[[Record], object]:
         """Return the handler for a consumer's `run`. `reject` dead-letters a record."""
         call = self._call_for_output if self.has_output else self.call
-        if self._takes_records:
+        if self.parameter_class is Record:
             return call
 
         def handle_value(record: Record) -> object:
@@ -64,37 +66,47 @@ class Function(NamedTuple):
                 return None
             return call(envelope)
 
-        return handle_envelope if self.annotation is Envelope else handle_value
+        return handle_envelope if self.parameter_class is Envelope else handle_value
 
     def handle_batch(self, records: list[Record]) -> object:
         """Call the function as the handler of a consumer's `run_batches`."""
-        if self._takes_records:
+        if self.parameter_class is Record:
             return self._call_with_batch(records.copy(), records)
         current_records.set(records)
-        is_envelope = self.annotation is Envelope
+        is_envelope = self.parameter_class is Envelope
         values = _envelopes(records) if is_envelope else [record.value for record in records]
         given = values.copy()
 
-        @contextmanager
-        def reporting_changes() -> Iterator[None]:
-            try:
-                yield
-            finally:
-                if not is_unchanged(given, values):
-                    records.clear()  # `run_batches` trusts no index into a changed list
+        def end_call() -> None:
+            # Otherwise the next call would free this batch, and so seem to be slow.
+            current_records.set(None)
+            if not _is_unchanged(given, values):
+                records.clear()  # `run_batches` trusts no index into a changed list
 
         async def finish(call: Awaitable[object]) -> object:
-            with reporting_changes():
+            try:
                 return await call
+            finally:
+                end_call()
 
-        with reporting_changes():
+        try:
             result = self._call_with_batch(records, given)
-        return finish(result) if self.is_async and inspect.isawaitable(result) else result
+        except BaseException:
+            end_call()
+            raise
+        if self.is_async and inspect.isawaitable(result):
+            return finish(result)
+        end_call()
+        return result
 
     def _call_with_batch(self, records: list[Record], given: list[Any]) -> object:
         if not self.has_output:
             return self.call(given)
-        serialize = partial(serialized_batch, records=records, given=given, inputs=given.copy())
+        inputs = given.copy()
+
+        def serialize(result: object) -> object:
+            return serialized_batch(result, records, is_changed=not _is_unchanged(given, inputs))
+
         return self._call_for_output(given, serialize)
 
     def _call_for_output(
@@ -108,10 +120,9 @@ class Function(NamedTuple):
 
     def check_takes_one(self, *, is_json: bool) -> None:
         """Raise InvalidArgument if the function seems to be written for `--batch`."""
-        if (get_origin(self.annotation) or self.annotation) not in _LISTS:
+        if self.parameter_class not in _LISTS:
             return
-        item = next(iter(get_args(self.annotation)), Any)
-        is_of_records = item in (Record, Envelope) or get_origin(item) is Record
+        is_of_records = self.for_batches().parameter_class in (Record, Envelope)
         if is_of_records or not is_json:
             other = "" if is_of_records else ", or --value-format json if each value is an array"
             raise InvalidArgument(
@@ -119,19 +130,23 @@ class Function(NamedTuple):
                 hint=f"add --batch 500{other}",
             )
 
-    def for_batches(self) -> "Function":
+    def for_batches(self) -> Function:
         """Return the function with the annotation of its list's items, or raise InvalidArgument."""
-        container = get_origin(self.annotation) or self.annotation
-        if container not in (Any, *_LISTS):
+        if self.parameter_class not in (Any, *_LISTS):
             raise InvalidArgument(
                 f"with --batch, the function must take a list, not {self.annotation!r}",
                 hint="define it like this: def store(orders: list[Order])",
             )
-        return self._replace(annotation=next(iter(get_args(self.annotation)), Any))
+        return self._replace(annotation=next(iter(get_args(bare(self.annotation))), Any))
 
 
 async def _serialized_later(pending: object, serialize: Callable[[object], object]) -> object:
     return serialize(await awaited(pending))
+
+
+def _is_unchanged(items: Sequence[object], before: Sequence[object]) -> bool:
+    """Return True if a list still has the same objects at the same indexes."""
+    return len(items) == len(before) and all(map(operator.is_, items, before))
 
 
 def _envelopes(records: list[Record]) -> list[Envelope]:
@@ -165,7 +180,7 @@ def load(target: str | Callable[[Any], object], *, has_output: bool = False) -> 
             f"{target} is a generator", hint="add --output TOPIC, or remove `yield` from it"
         )
     try:
-        signature = inspect.signature(call)
+        signature = inspect.signature(call, annotation_format=Format.FORWARDREF)
         signature.bind(None)
     except (TypeError, ValueError) as error:
         raise InvalidArgument(
@@ -177,7 +192,7 @@ def load(target: str | Callable[[Any], object], *, has_output: bool = False) -> 
     annotation = next(iter(signature.parameters.values())).annotation
     is_async = inspect.iscoroutinefunction(call) or inspect.iscoroutinefunction(body)
     is_async |= inspect.isasyncgenfunction(body)
-    return Function(call, _resolve(target, annotation, body), is_async, has_output)
+    return Function(call, _resolve(target, annotation, inspect.unwrap(body)), is_async, has_output)
 
 
 def set_up_django() -> None:
@@ -247,12 +262,10 @@ def _resolve(target: str, annotation: object, body: object) -> object:
     """Evaluate one annotation. The others may name types that exist only for type checkers."""
     if annotation is inspect.Parameter.empty:
         return Any
-    holder = type("Holder", (), {"__annotations__": {"value": annotation}})
+    names, type_params = getattr(body, "__globals__", {}), getattr(body, "__type_params__", ())
     try:
-        names = getattr(body, "__globals__", {})
-        return get_type_hints(holder, names, include_extras=True)["value"]
+        return resolve(evaluate(annotation, names, type_params))
     except (NameError, AttributeError, SyntaxError, TypeError) as error:
         raise InvalidArgument(
-            f"cannot evaluate the annotation {annotation!r} of {target}: {error}",
-            hint="import the type at the top of the module, outside `if TYPE_CHECKING`",
+            f"cannot evaluate the annotation of {target}'s parameter: {error}", hint=UNDEFINED_HINT
         ) from None

@@ -1,14 +1,21 @@
-"""Tell whether an error may come from a connection that a lifespan keeps open.
+"""Tell whether an error may come from a dead connection that the application keeps open.
 
 This is a guess. A lifespan that is reopened for nothing may empty a file, which nobody notices. One
-that is not reopened leaves the worker paused, and after a minute its log asks for a restart. So
-only the errors below count. No library is imported.
+that is not reopened leaves the worker waiting, which its health shows. So only the errors below
+count. No library is imported.
 """
 
 from collections.abc import Iterator
 from traceback import walk_tb
 
-from ringlog.client.group.failures.causes import MAX_DEPTH, wrapped_by
+from ringlog.client.group.failures.causes import (
+    MAX_DEPTH,
+    OUTAGES,
+    Cause,
+    ErrorClasses,
+    cause_of,
+    wrapped_by,
+)
 
 _KEEP_CONNECTIONS = {
     *("psycopg", "psycopg2", "pg8000", "asyncpg", "pymysql", "asyncmy", "MySQLdb", "mysql"),
@@ -22,8 +29,10 @@ _LOST = (BrokenPipeError, ConnectionResetError, ConnectionAbortedError)
 _RECONNECT = {"http", "urllib", "urllib3", "requests", "httpx", "httpx2", "aiohttp", "botocore"}
 
 
-def is_from_held_connection(error: BaseException) -> bool:
+def is_from_held_connection(error: BaseException, pause_on: ErrorClasses = ()) -> bool:
     """Return True for a driver's error, or a lost socket that no HTTP client will replace."""
+    if cause_of(error, pause_on) not in {*OUTAGES, Cause.UNKNOWN}:
+        return False
     chain = list(_chain(error, MAX_DEPTH))
     kinds = [kind for one in chain for kind in type(one).__mro__]
     packages = {_package(kind.__module__) for kind in kinds}

@@ -26,6 +26,9 @@ _DELAY_OPTIONS = (
     "pause_on",
     "pause_on_outage",
     "max_pause",
+    "rate",
+    "priority",
+    "release",
 )
 """Accepted, so that a test can have the options of production, and ignored."""
 _NO_DELAYS = {"batch_wait": 0, "retry_backoff": 0, "max_pause": 0, "pause_on": ()}
@@ -42,6 +45,7 @@ def worker_without_delays(given: dict[str, object], unchecked: dict[str, object]
     options: dict[str, Any] = {
         str(one.name): one.to_info_dict()["default"] for one in command.params
     }
+    options |= {"priority": ()}
     for one in command.params:
         if one.name in _OPTIONS and (value := given.get(one.name)) is not None:
             try:

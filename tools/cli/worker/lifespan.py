@@ -3,6 +3,7 @@
 import functools
 import inspect
 import traceback
+from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -29,7 +30,7 @@ def load_lifespan(target: str | Lifespan) -> Lifespan:
     """Import `module:function`, or take the function. A generator function needs no decorator."""
     function: Any = import_object(target) if isinstance(target, str) else target
     try:
-        inspect.signature(function).bind()
+        inspect.signature(function, annotation_format=Format.FORWARDREF).bind()
     except (TypeError, ValueError) as error:
         raise InvalidArgument(f"cannot call --lifespan {target}: {error}", hint=_HINT) from None
     if inspect.iscoroutinefunction(function):

@@ -3,13 +3,12 @@
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 
-from prometheus_client import Histogram
+from prometheus_client import REGISTRY, Histogram, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from ringlog.broker.config.endpoint import Endpoint
-from ringlog.broker.metrics.listener import MetricsListener, _Page
-from ringlog.client.group.failures.pause import LONG_PAUSE_NOTE
+from ringlog.broker.metrics.listener import MetricsListener
 from ringlog.client.runtime import skip_counts
 from ringlog.tools.cli.worker.running import Worker, log
 
@@ -61,6 +60,18 @@ class _WorkerCollector(Collector):
         yield health
 
 
+class _ApplicationCollector(Collector):
+    """The function's metrics, from the default registry of `prometheus_client`."""
+
+    def collect(self) -> Iterator[Metric]:
+        # That registry has the process's metrics too, and Prometheus refuses a repeated name.
+        own = {one.name for one in ProcessCollector(registry=None).collect()}
+        try:
+            yield from (one for one in REGISTRY.collect() if one.name not in own)
+        except Exception:  # noqa: BLE001 an outage can fail a gauge, and must not hide the health
+            log.exception("cannot collect the function's metrics")
+
+
 class _WorkerListener(MetricsListener):
     def __init__(self, worker: Worker, endpoint: Endpoint) -> None:
         self._worker = worker  # first, because the base class starts to serve
@@ -68,7 +79,7 @@ class _WorkerListener(MetricsListener):
         self.obstacle = self._failing
 
     def _failing(self) -> str:
-        """Stop the rollout of a bad release. The error is left out, as in `page`."""
+        """Stop the rollout of a bad release. Anyone can read this, so it omits the error."""
         consumer = self._worker.consumer
         if consumer and consumer._has_only_failed:  # noqa: SLF001 not for applications
             return "failing: records become dead letters, and no call has succeeded"
@@ -79,20 +90,6 @@ class _WorkerListener(MetricsListener):
             return "stuck"
         return "serving" if self._worker.consumer else "starting"
 
-    def page(self, path: str, accept: str) -> _Page:
-        """Add a line to `/healthz?verbose` during a long pause.
-
-        Plain `/healthz` has no such line, because a probe may compare its whole body.
-
-        The check still passes, because restarts would not help while the dependency is down. The
-        line omits the function's error, which may quote a record, since anyone can read this page.
-        """
-        page = super().page(path, accept)
-        consumer = self._worker.consumer
-        if path == "/healthz?verbose" and consumer and LONG_PAUSE_NOTE in consumer.health().why:
-            return page._replace(body=page.body + f"waiting: {LONG_PAUSE_NOTE}\n".encode())
-        return page
-
 
 @contextmanager
 def serving_metrics(worker: Worker, endpoint: Endpoint) -> Iterator[None]:
@@ -100,5 +97,6 @@ def serving_metrics(worker: Worker, endpoint: Endpoint) -> Iterator[None]:
     listener = _WorkerListener(worker, endpoint)
     with closing(listener):
         listener.export(_WorkerCollector(worker))
+        listener.export(_ApplicationCollector())
         log.info("serving metrics on http://%s/metrics", listener.endpoint)
         yield

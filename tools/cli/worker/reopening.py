@@ -1,6 +1,6 @@
-"""Close and open the lifespan of a paused worker before a probe.
+"""Close and open the lifespan of a worker that has slowed down, before its next call.
 
-A closed connection raises the same errors as a server that is down, so probes that reuse it never
+A closed connection raises the same errors as a server that is down, so calls that reuse it never
 succeed. The failure policy knows nothing of this module. It sees only calls that succeed or fail.
 
 - The lifespan is reopened only after an error that may come from a connection that it holds.
@@ -8,9 +8,9 @@ succeed. The failure policy knows nothing of this module. It sees only calls tha
 - It is closed and opened on the main thread or task, which opened it first. A call asks for that,
   and waits.
 - No call runs while the lifespan is being reopened or is closed. If opening fails, the call that
-  asked fails with an outage error. Each further call asks again, even after the pause has expired.
-- A probe waits for the running calls, or slow probes could overlap for ever. If they take too long,
-  it runs without a reopening, so that a hung call does not keep the worker paused.
+  asked fails with an outage error. Each further call asks again.
+- The call waits for the running ones, or slow calls could overlap for ever. If they take too long,
+  it runs without a reopening, so that a hung call does not stop the worker.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from typing import Any
 
 from ringlog.client import AsyncConsumer, Consumer
-from ringlog.client.group.failures.causes import OUTAGES, Cause, ErrorClasses, cause_of
+from ringlog.client.group.failures.causes import OUTAGES, ErrorClasses, cause_of
 from ringlog.client.runtime.handler_context import CallerContext, Values
 from ringlog.client.runtime.log_throttle import LogThrottle
 from ringlog.tools.cli.worker.held_connections import is_from_held_connection
@@ -36,7 +36,7 @@ CHECK_S = 0.02
 WAIT_PER_OPENING = 3
 """Calls must have failed for so many times as long as it last took to open the lifespan."""
 MAX_WAIT_S = 30.0
-"""How long a probe waits for running calls, unless half of `--max-processing` is less."""
+"""How long a call waits for the running ones, unless half of `--max-processing` is less."""
 
 log = logging.getLogger("ringlog.worker")
 
@@ -162,7 +162,7 @@ class Reopener:
             return False
         if time.monotonic() < self._failed_s + WAIT_PER_OPENING * self._opening_s:
             return False
-        return self._consumer._is_paused_by_failures  # noqa: SLF001 not for applications
+        return self._consumer._has_slowed_down  # noqa: SLF001 not for applications
 
     def _has_waited_enough(self, began_s: float) -> bool:
         """The wait counts towards `--max-processing`, so it must leave time for the call."""
@@ -196,8 +196,7 @@ class Reopener:
             return
         may_be_dead = False
         try:
-            may_be_outage = cause_of(error, self._pause_on) in {*OUTAGES, Cause.UNKNOWN}
-            may_be_dead = may_be_outage and is_from_held_connection(error)
+            may_be_dead = is_from_held_connection(error, self._pause_on)
         finally:
             with self._lock:
                 self._running -= 1

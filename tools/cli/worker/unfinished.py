@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from ringlog.client import Record
+from ringlog.client.network import lost_records
 from ringlog.tools.cli.exits import Exit
 
 EXIT_WAIT_S = 3.0
@@ -31,7 +32,8 @@ log = logging.getLogger("ringlog.worker")
 class Call(msgspec.Struct, frozen=True):
     """One call of the function. A struct is several times as quick to create as a named tuple."""
 
-    given: Record | list[Record]
+    record: Record | None
+    """None for a batch, which must be freed before the next is decoded."""
     began_s: float
 
 
@@ -44,6 +46,8 @@ class UnfinishedCalls:
         self.latest: Call | None = None
         self.on_duration: Callable[[float], None] | None = None
         """Gets the seconds that each call took, even if it failed. Any thread may call it."""
+        self.on_error: Callable[[Exception], None] = lambda _: None
+        """Gets the exception of each call that has failed."""
 
     def _note_end(self, call: Call) -> None:
         if self.on_duration is not None:
@@ -53,11 +57,14 @@ class UnfinishedCalls:
         """Wrap a blocking handler."""
 
         def handle(given: Record | list[Record]) -> object:
-            call = self.latest = Call(given, time.monotonic())
+            call = self.latest = Call(None if isinstance(given, list) else given, time.monotonic())
             thread = threading.get_ident()
             self._running_threads.add(thread)
             try:
                 return handler(given)
+            except Exception as error:
+                self.on_error(error)
+                raise
             finally:
                 self._running_threads.discard(thread)
                 if self.on_duration is not None:  # this check costs less than the call
@@ -74,11 +81,14 @@ class UnfinishedCalls:
             except asyncio.CancelledError:
                 self._was_cancelled = True
                 raise
+            except Exception as error:
+                self.on_error(error)
+                raise
             finally:
                 self._note_end(call)
 
         def handle(given: Record | list[Record]) -> object:
-            call = self.latest = Call(given, time.monotonic())
+            call = self.latest = Call(None if isinstance(given, list) else given, time.monotonic())
             result = handler(given)
             return finish(call, result) if isinstance(result, CoroutineType) else result
 
@@ -112,4 +122,4 @@ def _exit(failure: BaseException | None, code: int) -> None:
         atexit._run_exitfuncs()  # noqa: SLF001 the application's producers and logs must flush
         sys.stdout.flush()
     finally:
-        os._exit(code)
+        os._exit(lost_records.exit_code(code))

@@ -6,7 +6,8 @@ from contextlib import suppress
 from typing import Any
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.values.typed_values import typed_deserializer
+from ringlog.client.values.annotations import bare
+from ringlog.client.values.typed_values import is_binary, is_text, typed_deserializer
 from ringlog.envelope import Envelope
 from ringlog.tools.cli.worker.function import Function
 
@@ -17,7 +18,7 @@ def value_settings(function: Function, value_format: str | None, url: str | None
     """Return the consumer's settings for values. `url` is that of a schema registry."""
     settings = _plain_settings(function, value_format)
     kind = settings["value_type"]
-    if url is None or (value_format is None and kind in (None, bytes, bytes | None)):
+    if url is None or (value_format is None and (kind is None or is_binary(kind))):
         return settings
     from ringlog.schemas import AvroDeserializer, wire  # needs the extra `schemas`
 
@@ -33,19 +34,19 @@ def value_settings(function: Function, value_format: str | None, url: str | None
 def _plain_settings(function: Function, value_format: str | None) -> dict[str, Any]:
     """Return the consumer's `value_type` and `value_deserializer` for `--value-format`."""
     kind = function.value_type
-    is_text = kind in (str, str | None)
+    takes_text = is_text(kind)
     if value_format is None:
-        return {"value_type": kind, "value_deserializer": _TextReader() if is_text else None}
-    if function.annotation is Envelope:
+        return {"value_type": kind, "value_deserializer": _TextReader() if takes_text else None}
+    if function.parameter_class is Envelope:
         raise InvalidArgument("an Envelope names its own format", hint="omit --value-format")
     if value_format == "json":
         return {"value_type": kind, "value_deserializer": "json"}
-    if not is_text and kind not in (None, Any):
+    if not takes_text and bare(kind) not in (None, Any):
         raise InvalidArgument(
             f"--value-format text cannot give the function a {kind!r}",
             hint="annotate its parameter as str, or use --value-format json",
         )
-    return {"value_type": kind if is_text else str | None}
+    return {"value_type": kind if takes_text else str | None}
 
 
 class _TextReader:

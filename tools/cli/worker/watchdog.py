@@ -5,7 +5,7 @@ async function blocks its event loop. Neither can be interrupted from outside, s
 without cleaning up. The group treats that as a crash, and finds a record that always causes one.
 
 A worker that makes one call at a time has no spares. It knows which record hangs, so it is left to
-fail that record and restart itself.
+fail that record and restart itself. Any service also restarts itself for a dead connection.
 """
 
 import asyncio
@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from ringlog.client import AsyncConsumer, Consumer
 from ringlog.client.group import processing_limits
 from ringlog.tools.cli.exits import Exit
+from ringlog.tools.cli.worker.dead_connection import DeadConnection
 
 CHECK_S = 0.5
 GRACE_S = 5.0
@@ -31,9 +32,17 @@ log = logging.getLogger("ringlog.worker")
 class Watchdog:
     """Watches one consumer from a thread of its own."""
 
-    def __init__(self, is_hung: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        is_hung: Callable[[], bool],
+        connection: DeadConnection | None,
+        *,
+        may_restart_hung: bool,
+    ) -> None:
         """`is_hung` says whether handlers that are all late have run for too long."""
         self._is_hung = is_hung
+        self._connection = connection
+        self._may_restart_hung = may_restart_hung
         self.problem = ""
         """Why the worker is stuck, or empty."""
         self._stopped = threading.Event()
@@ -44,10 +53,10 @@ class Watchdog:
     def watching(
         self,
         consumer: Consumer | AsyncConsumer,
-        restart: Callable[[], None] | None,
+        restart: Callable[[int], None],
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> Iterator[None]:
-        """Watch while the block runs. If the handlers hang, call `restart`, or else exit."""
+        """Watch while the block runs. `restart` gets the number of an outage's restarts."""
         self._note_loop()
         thread = threading.Thread(
             target=self._watch, args=(consumer, restart, loop), name="ringlog-watchdog", daemon=True
@@ -75,23 +84,32 @@ class Watchdog:
     def _watch(
         self,
         consumer: Consumer | AsyncConsumer,
-        restart: Callable[[], None] | None,
+        restart: Callable[[int], None],
         loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         # Checks are counted, not timed, so that a process that was suspended gets its grace too.
         failed_checks = 0
         while not self._stopped.wait(CHECK_S):
             self.postpone_hard_exit(consumer)
+            connection = self._connection
+            # A few bad records can keep a driver's errors going while the connection works.
+            is_failing = consumer._has_failing_calls  # noqa: SLF001 health also reports the brokers
+            if connection is not None and connection.is_due and is_failing:
+                log.warning(
+                    "restarting, because a driver's errors go on and its connection may be dead"
+                )
+                restart(connection.restarts + 1)
+                return
             blocked = self._find_blocked_loop(consumer, loop)
             self.problem = blocked or self._find_hung_handlers(consumer)
             failed_checks = failed_checks + 1 if self.problem else 0
             if failed_checks * CHECK_S <= GRACE_S:
                 continue
-            if restart is None or blocked:
+            if blocked or not self._may_restart_hung:
                 self._report("exiting")
                 os._exit(Exit.FAILED)
             self._report("restarting")
-            restart()
+            restart(0)
             return
 
     def _report(self, action: str) -> None:

@@ -54,16 +54,16 @@ SWEEP_US = 5_000
 class BrokerObserver(Protocol):
     """Receives broker events in order to check invariants and restart dead brokers."""
 
-    def on_opened(self, broker: "BrokerProcess") -> None:
+    def on_opened(self, broker: BrokerProcess) -> None:
         """Handle the completed start-up of a broker."""
 
-    def on_event(self, broker: "BrokerProcess") -> None:
+    def on_event(self, broker: BrokerProcess) -> None:
         """Check the broker after it has processed an event."""
 
-    def on_exit(self, broker: "BrokerProcess", mode: CrashMode) -> None:
+    def on_exit(self, broker: BrokerProcess, mode: CrashMode) -> None:
         """Handle the exit of a broker process."""
 
-    def on_bug(self, broker: "BrokerProcess", error: BaseException) -> None:
+    def on_bug(self, broker: BrokerProcess, error: BaseException) -> None:
         """Report an unexpected exception in the broker."""
 
     def on_client_bug(self, client: ClientProcess, error: Exception) -> None:

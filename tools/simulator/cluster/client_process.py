@@ -27,7 +27,7 @@ REQUEST_TIMEOUT_MS = 6_000
 class ClientObserver(Protocol):
     """Receives unexpected exceptions from simulated clients."""
 
-    def on_client_bug(self, client: "ClientProcess", error: Exception) -> None:
+    def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
         """Report an unexpected exception in a client."""
 
 

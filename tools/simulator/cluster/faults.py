@@ -38,7 +38,7 @@ class FaultInjector:
 
     def __init__(
         self,
-        world: "ClusterWorld",
+        world: ClusterWorld,
         more_kinds: Mapping[str, Callable[[random.Random], None]] | None = None,
     ) -> None:
         self._world = world

@@ -13,9 +13,9 @@ import random
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-from ringlog.broker.runtime.interface import FlushJob, J
+from ringlog.broker.runtime.interface import FlushJob
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.storage.errors import DamagedLog, DamagedState, DiskFull, ReadFailed, StorageError
 from ringlog.storage.fs.interface import SyncedFile
@@ -24,8 +24,6 @@ from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.scheduler import Action
-
-T = TypeVar("T")
 
 _PER_JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 """Errors that fail only their own job and not the whole round, as in the real flusher."""
@@ -207,7 +205,7 @@ class VirtualRuntime:
         call = (partial(file.write, data, position), written)
         self._after_disk(self._speed.flush_us(), run_worker_job, call)
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Run `fn` after a disk delay, as a worker would, and pass its outcome to `on_done`."""
@@ -220,7 +218,7 @@ class VirtualRuntime:
 
     # -- the flusher -------------------------------------------------------------------------
 
-    def flush(
+    def flush[J: FlushJob](
         self,
         partition: TopicPartition,
         job: J,

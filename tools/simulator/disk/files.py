@@ -104,7 +104,7 @@ class SimulatedDisk(MemoryTree):
         self._crash_after = False
         self._dead = ""
 
-    def directory(self) -> "SimulatedDirectory":
+    def directory(self) -> SimulatedDirectory:
         """Return the root directory."""
         return SimulatedDirectory(self)
 
@@ -161,7 +161,7 @@ class SimulatedDisk(MemoryTree):
             node = node.durable.get(step)
         return bytes(node.durable) if isinstance(node, SimulatedFileNode) else None
 
-    def crash(self, rng: random.Random, mode: CrashMode) -> "SimulatedDisk":
+    def crash(self, rng: random.Random, mode: CrashMode) -> SimulatedDisk:
         """Crash this disk and return a new disk with the surviving state.
 
         Call the method again on the same disk to draw another outcome of the same crash.
@@ -169,7 +169,7 @@ class SimulatedDisk(MemoryTree):
         self._dead = self._dead or f"crash ({mode.value})"
         return self.image(rng, mode)
 
-    def image(self, rng: random.Random, mode: CrashMode) -> "SimulatedDisk":
+    def image(self, rng: random.Random, mode: CrashMode) -> SimulatedDisk:
         """Return the disk that a crash would leave now, without crashing this one."""
         survivor = SimulatedDisk(capacity_bytes=self.capacity_bytes)
         if self.root is not None:
@@ -361,7 +361,7 @@ class SimulatedDirectory(MemoryDirectory):
         """A fictitious path for use in messages."""
         return "/".join(("/simulated", *self._parts))
 
-    def subdirectory(self, name: str) -> "SimulatedDirectory":
+    def subdirectory(self, name: str) -> SimulatedDirectory:
         """Return a handle for a subdirectory, which need not exist yet."""
         return SimulatedDirectory(self._disk, self._child_parts(name))
 

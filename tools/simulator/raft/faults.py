@@ -35,7 +35,7 @@ CRASHES = (CrashMode.KILL, CrashMode.POWER_CUT, CrashMode.POWER_CUT, CrashMode.L
 class FaultInjector:
     """Injects the faults of one run."""
 
-    def __init__(self, world: "World", plan: Plan, rng: random.Random) -> None:
+    def __init__(self, world: World, plan: Plan, rng: random.Random) -> None:
         self._world = world
         self._plan = plan
         self._rng = rng
@@ -194,7 +194,7 @@ class FaultInjector:
         group.checker.damaged.add(replica.name)
         self._world.counts["flip"] += 1
 
-    def _may_lose(self, group: "Group", replica: Replica) -> bool:
+    def _may_lose(self, group: Group, replica: Replica) -> bool:
         """Return True if the group can afford to lose this replica's log.
 
         All other voters must have intact logs, although they may lag or be down. A majority that

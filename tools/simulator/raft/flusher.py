@@ -29,7 +29,7 @@ PER_JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 class Entry(NamedTuple):
     """A flush job with its replica and its completion callback."""
 
-    replica: "Replica"
+    replica: Replica
     job: FlushJob
     on_done: Callable[[Any, Exception | None], None]
     sync: bool
@@ -38,7 +38,7 @@ class Entry(NamedTuple):
 class SimulatedFlusher:
     """The flusher of one node."""
 
-    def __init__(self, node: "Node") -> None:
+    def __init__(self, node: Node) -> None:
         self._node = node
         self._waiting: list[Entry] = []
         self._is_busy = False

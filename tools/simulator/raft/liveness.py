@@ -48,7 +48,7 @@ ISOLATION_MS = 3 * SETTINGS.election_max_ms
 class LivenessChecker:
     """Runs the recovery phase of a simulation and checks its outcome."""
 
-    def __init__(self, world: "World", rng: random.Random) -> None:
+    def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
         self._rng = rng
 
@@ -96,7 +96,7 @@ class LivenessChecker:
         if not self._world.plan.has_equal_clocks:
             self._await_quiescence()
 
-    def _await_sleep(self, group: "Group") -> None:
+    def _await_sleep(self, group: Group) -> None:
         """Wait until all members of a quiescent group sleep, if they can (CA10)."""
         leader, plan = self._leader(group), self._world.plan
         members = self._members(leader)
@@ -108,7 +108,7 @@ class LivenessChecker:
                 raise Violation("CA10", f"group {group.number} is idle but does not sleep")
             self._advance(100)
 
-    def _is_quiescent(self, group: "Group") -> bool:
+    def _is_quiescent(self, group: Group) -> bool:
         leader = self._world.leader_of(group.number)
         if leader is None or not (leader.raft.knows_commit and leader.raft.leads):
             return False
@@ -140,7 +140,7 @@ class LivenessChecker:
             f"no vote up to {r.raft.state.no_vote_up_to}"
         )
 
-    def _leader(self, group: "Group") -> Replica:
+    def _leader(self, group: Group) -> Replica:
         leader = self._world.leader_of(group.number)
         if leader is None:
             raise Violation("CA1", f"no leader: {self._summary()}")
@@ -148,7 +148,7 @@ class LivenessChecker:
 
     # -- final checks
 
-    def _compare(self, group: "Group") -> None:
+    def _compare(self, group: Group) -> None:
         for replica in self._members(self._leader(group)):
             base = replica.log.base
             mine = {s.begin: s for s in entries_between(replica, base, replica.log.end)}
@@ -164,7 +164,7 @@ class LivenessChecker:
                     "CA4", f"{replica.name} still reserves {replica.unstored_bytes} bytes"
                 )
 
-    def _confirm(self, group: "Group") -> None:
+    def _confirm(self, group: Group) -> None:
         leader, sure = self._leader(group), self._world.counts["sure"]
         leader.node.run("confirm", lambda: group.clients.confirm(leader), replica=leader)
         self._advance(4 * SETTINGS.heartbeat_ms)
@@ -174,7 +174,7 @@ class LivenessChecker:
             )
         group.clients.check_confirmations()
 
-    def _isolate_leader_of_two(self, group: "Group") -> None:
+    def _isolate_leader_of_two(self, group: Group) -> None:
         """Isolate the leader of a group with two voters, and check that it stays leader (CA9)."""
         leader = self._leader(group)
         if len(leader.raft.configuration.voters) != 2:
@@ -197,7 +197,7 @@ class LivenessChecker:
         self._world.network.cuts = set()
         self._await_quiescence()
 
-    def _check_history(self, group: "Group") -> None:
+    def _check_history(self, group: Group) -> None:
         leader = self._leader(group)
         group.clients.history.check(_batches(group.checker), leader.log.log_start)
 
@@ -234,7 +234,7 @@ class LivenessChecker:
         if terms != now:
             raise Violation("CA5", f"{away} reconnected and deposed a leader: {terms} became {now}")
 
-    def _can_spare(self, group: "Group", name: str) -> bool:
+    def _can_spare(self, group: Group, name: str) -> bool:
         voters = self._leader(group).raft.configuration.voters
         return name not in voters or len(voters) >= 3
 

@@ -8,7 +8,7 @@ reacts to full, failed and corrupted disks.
 import random
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 from uuid import UUID
 
 from ringlog.broker.config.topic import TopicSettings
@@ -17,7 +17,7 @@ from ringlog.broker.replicas.partition import Partition, Produced
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.replicas.segment_remover import SegmentRemover
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
-from ringlog.broker.runtime.interface import J
+from ringlog.broker.runtime.interface import FlushJob
 from ringlog.client.errors import BrokerError, BrokerStopping, NotLeader, PartitionDamaged
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
@@ -39,7 +39,6 @@ from ringlog.tools.simulator.raft.flusher import Entry
 if TYPE_CHECKING:
     from ringlog.tools.simulator.raft.node import Node
 
-T = TypeVar("T")
 TOPIC_UUID = UUID(int=1)
 RETRY_MS = 40
 
@@ -60,7 +59,7 @@ class Replica:
 
     def __init__(
         self,
-        node: "Node",
+        node: Node,
         number: int,
         voters: list[str] | None,
         *,
@@ -353,7 +352,7 @@ class ReplicaRuntime:
         """Return the node's monotonic time."""
         return self._node.clock.monotonic_ms()
 
-    def flush(
+    def flush[J: FlushJob](
         self,
         partition: TopicPartition,
         job: J,
@@ -375,7 +374,7 @@ class ReplicaRuntime:
         """Write durably after a disk delay, then call `on_done`."""
         self.run(partial(file.write, data, position), lambda _none, error: on_done(error))
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Run `fn` after a disk delay, as a worker would, and pass its outcome to `on_done`."""

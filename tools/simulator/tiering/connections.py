@@ -8,7 +8,7 @@ import errno
 import operator
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 from ringlog.broker.backup.agent import BackupAgent
 from ringlog.client.network.engine import RequestSpec
@@ -29,13 +29,11 @@ from ringlog.tools.simulator.tiering.threads import SWITCH_US, SimulatedThreads
 if TYPE_CHECKING:
     from ringlog.tools.simulator.tiering.world import TieredWorld
 
-T = TypeVar("T")
-
 
 class Connections:
     """Those of one broker process. Implements `StoreAccess`, and the backup's `Client`."""
 
-    def __init__(self, world: "TieredWorld", broker: BrokerProcess) -> None:
+    def __init__(self, world: TieredWorld, broker: BrokerProcess) -> None:
         self.world = world
         self.broker = broker
         self.rng = world.stream(f"threads {broker.name} {broker.generation}")
@@ -55,7 +53,7 @@ class Connections:
         self.threads.sleep(self.world.tiering_faults.before_step(self.broker, writes=writes))
         self.world.events.record_output(what.encode(), f"step of {self.broker.name}: {what}")
 
-    def run(
+    def run[T](
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Call `fn` on a thread, and `on_done` on the reactor."""
@@ -131,7 +129,7 @@ class _Store:
             raise OSError(errno.ECONNREFUSED, "the store is down")
         return self._faults.bucket_of(self._owner.broker)
 
-    def _write(self, change: Callable[[], T]) -> T:
+    def _write[T](self, change: Callable[[], T]) -> T:
         if self._faults.strikes("lost-reply"):
             change()
         elif self._faults.strikes("late-write"):

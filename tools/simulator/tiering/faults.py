@@ -37,7 +37,7 @@ MOUNTED_US = 5_000_000
 class TieringFaults:
     """Provides the `kinds` for a `FaultInjector`, and decides what happens at each step."""
 
-    def __init__(self, world: "TieredWorld") -> None:
+    def __init__(self, world: TieredWorld) -> None:
         self.kinds: dict[str, Callable[[random.Random], None]] = {
             **{kind: partial(self._arm, kind) for kind in _ARMED},
             "store-down": partial(self._outage, "store-down"),

@@ -49,7 +49,7 @@ class PartitionModel:
 class HistoryModel:
     """The model of the tiered topic."""
 
-    def __init__(self, world: "TieredWorld") -> None:
+    def __init__(self, world: TieredWorld) -> None:
         self.partitions = [PartitionModel() for _ in world.partitions]
         self.record = HistoryRecord(0, "enabled")
         self._world = world

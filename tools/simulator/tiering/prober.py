@@ -30,7 +30,7 @@ TIMEOUT_MS = 3_000
 class Prober:
     """Sends requests until the faults end."""
 
-    def __init__(self, world: "TieredWorld") -> None:
+    def __init__(self, world: TieredWorld) -> None:
         self._world = world
         self._client = world.client("prober")
         self._rng = world.stream("prober")

@@ -18,7 +18,7 @@ OPERATOR_US = 700_000
 class StoreChanges:
     """Provides the kinds `second-writer` and `older-store`."""
 
-    def __init__(self, world: "TieredWorld") -> None:
+    def __init__(self, world: TieredWorld) -> None:
         self.kinds = {"second-writer": self._second_writer, "older-store": self._older_store}
         self._world = world
         self._bucket = world.bucket

@@ -79,11 +79,11 @@ class SimulatedThreads(Threads):
         self._process.later(SWITCH_US, Kind.CALL, self._resume, (thread, 0))
         return thread
 
-    def event(self) -> "_Event":
+    def event(self) -> _Event:
         """Return a new event."""
         return _Event(self)
 
-    def condition(self) -> "_Condition":
+    def condition(self) -> _Condition:
         """Return a new condition variable."""
         return _Condition(self)
 

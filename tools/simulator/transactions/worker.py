@@ -9,7 +9,7 @@ import random
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -30,7 +30,6 @@ from ringlog.tools.simulator.cluster.events import Kind
 if TYPE_CHECKING:
     from ringlog.tools.simulator.transactions.world import TransactionWorld
 
-M = TypeVar("M", bound=m.Message)
 
 INPUT, OUTPUT, STATE = "in", "out", "state"
 GROUP_ID = "workers"
@@ -69,7 +68,7 @@ class Worker:
     """Turns each input into records of several partitions, one of them compacted."""
 
     def __init__(
-        self, world: "TransactionWorld", client: ClientProcess, name: str, pause_ms: int = 0
+        self, world: TransactionWorld, client: ClientProcess, name: str, pause_ms: int = 0
     ) -> None:
         self._pause_ms = pause_ms
         self.is_running = True
@@ -236,7 +235,7 @@ class Worker:
             ghost, delay_us = self._world.ghost, int(10 ** self._rng.uniform(3, 6.5))
             ghost.later(delay_us, Kind.CALL, again)
 
-    async def _call(
+    async def _call[M: m.Message](
         self, route: Route, body: m.Message, kind: type[M], frames: Sequence[Buffer] = ()
     ) -> M:
         return (await send(self._client, route, body, frames)).expect(kind)

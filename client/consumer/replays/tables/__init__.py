@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from ringlog.client.consumer.replays.tables.batches import Table
 
 
-def table_for(topic: str, fields: object, config: ConsumerConfig) -> "Table":
+def table_for(topic: str, fields: object, config: ConsumerConfig) -> Table:
     """Return the table of a `replay_arrow` call. pyarrow is first imported here."""
     if importlib.util.find_spec("pyarrow") is None:
         raise InvalidArgument(

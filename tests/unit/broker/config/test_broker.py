@@ -26,14 +26,14 @@ def test_defaults_are_valid_and_listen_on_loopback_only() -> None:
 
 @pytest.mark.parametrize("field", FIELDS, ids=lambda field: field.name)
 def test_every_setting_has_a_description_and_every_number_has_limits(
-    field: "dataclasses.Field[Any]",
+    field: dataclasses.Field[Any],
 ) -> None:
     assert field.metadata["text"].endswith(".")
     assert (field.metadata["limits"] is not None) == (type_of(field) is int)
 
 
 @pytest.mark.parametrize("field", NUMBERS, ids=lambda field: field.name)
-def test_numbers_outside_their_limits_are_refused(field: "dataclasses.Field[Any]") -> None:
+def test_numbers_outside_their_limits_are_refused(field: dataclasses.Field[Any]) -> None:
     low, high = field.metadata["limits"]
     for value in (low - 1, high + 1, -(2**63), 2**63):
         with pytest.raises(ConfigError, match=rf"{field.name} = {value} is outside"):

@@ -37,7 +37,7 @@ class LogWithState:
         self.replayed: list[BrokerError | None] = []
         self.log.replay(self.replayed.append)
 
-    def ready(self) -> "LogWithState":
+    def ready(self) -> LogWithState:
         self.bench.settle()
         assert self.replayed == [None]
         return self

@@ -41,7 +41,7 @@ class WriteJob:
 
     kind = JobKind.APPEND
 
-    def __init__(self, bench: "Bench", name: str, text: bytes) -> None:
+    def __init__(self, bench: Bench, name: str, text: bytes) -> None:
         self.bench = bench
         self.name = name
         self.text = text

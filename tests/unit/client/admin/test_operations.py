@@ -15,7 +15,7 @@ from ringlog.client.errors import (
     RinglogError,
     UnknownTopic,
 )
-from ringlog.client.network.operations import Steps, T
+from ringlog.client.network.operations import Steps
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response, Route
 from ringlog.client.network.routing.metadata_refresh import ELECTION_MS
 from ringlog.client.protocol.messages import (
@@ -38,7 +38,7 @@ def topic_of(partitions: int) -> MetadataResponse:
     return MetadataResponse("c", 1, [], [TopicMetadata("t", b"u" * 16, rows)])
 
 
-def play(steps: Steps[T], *responses: Response) -> tuple[T, list[tuple[Route, Message]]]:
+def play[T](steps: Steps[T], *responses: Response) -> tuple[T, list[tuple[Route, Message]]]:
     """Run an operation with scripted responses, and return its result and its requests."""
     asked = []
     waiting = list(responses)
@@ -96,9 +96,9 @@ def test_add_partitions_checks_the_controller_after_a_lost_response() -> None:
 )
 def test_change_without_a_response_has_an_unknown_outcome(error: RinglogError) -> None:
     with pytest.raises(OutcomeUnknown, match="may have been carried out"):
-        play(CALLS.alter_topic("t", {}), Response(error=error, lost=True))
+        play(CALLS.alter_topic("t", {}, accept_loss=True), Response(error=error, lost=True))
     with pytest.raises(type(error)):
-        play(CALLS.alter_topic("t", {}), Response(error=error, sent=False))
+        play(CALLS.alter_topic("t", {}, accept_loss=True), Response(error=error, sent=False))
 
 
 @pytest.mark.parametrize("kind", [InvalidRequest, PartitionDamaged])
@@ -132,5 +132,7 @@ def test_read_only_call_without_a_response_is_a_plain_timeout() -> None:
 
 
 def test_none_resets_a_setting_to_its_default() -> None:
-    _, ((_, body),) = play(CALLS.alter_topic("t", {"a": None, "b": True}), Response(Done()))
+    _, ((_, body),) = play(
+        CALLS.alter_topic("t", {"a": None, "b": True}, accept_loss=True), Response(Done())
+    )
     assert body.config == {"a": None, "b": "true"}  # type: ignore[attr-defined]  # an AlterTopicRequest

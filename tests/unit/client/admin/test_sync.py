@@ -124,7 +124,7 @@ def test_describe_topic(broker: ScriptedBroker, admin: Admin) -> None:
 
 
 def test_alter_topic_with_none_resets_to_the_default(broker: ScriptedBroker, admin: Admin) -> None:
-    admin.alter_topic("t", {"a": 5, "b": None})
+    admin.alter_topic("t", {"a": 5, "b": None}, accept_loss=True)
     assert isinstance(broker.bodies[-1], AlterTopicRequest)
     assert broker.bodies[-1].config == {"a": "5", "b": None}
 

@@ -59,7 +59,7 @@ def test_changes_go_to_the_controller(cluster: ScriptedCluster, admin: Admin) ->
     times = 6
     for _ in range(times):
         admin.create_topic("new", partitions=2)
-        admin.alter_topic("t", {"a": 1})
+        admin.alter_topic("t", {"a": 1}, accept_loss=True)
         admin.add_partitions("t", 9)
         admin.delete_topic("t")
     for api in (

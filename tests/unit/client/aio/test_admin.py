@@ -17,6 +17,7 @@ from ringlog.client.protocol.messages import (
     DescribeTopicResponse,
     PartitionDescription,
 )
+from ringlog.client.protocol.retention import CheckAlterationResponse
 from tests.fixtures.looped import looped
 from tests.unit.client.scripted_broker import ScriptedBroker
 from tests.unit.client.scripted_cluster import ScriptedCluster
@@ -39,6 +40,8 @@ async def test_topic_operations(broker: ScriptedBroker) -> None:
                 return found
             case ApiKey.DELETE_RECORDS:
                 return DeleteRecordsResponse(4)
+            case ApiKey.CHECK_ALTERATION:
+                return CheckAlterationResponse({}, [])
             case _:
                 return None
 

@@ -83,7 +83,7 @@ def test_close_in_another_loop_releases_all_resources(broker: ScriptedBroker, st
 def test_job_that_never_closes_its_producer_leaks_nothing(
     broker: ScriptedBroker, caplog: pytest.LogCaptureFixture, *, is_closed: bool
 ) -> None:
-    async def job() -> "weakref.ref[object]":
+    async def job() -> weakref.ref[object]:
         client = await producer(broker.address)
         await client.send("t", b"open")
         return weakref.ref(client._client)

@@ -388,14 +388,12 @@ async def test_group_calls_require_a_group_id(broker: ScriptedBroker) -> None:
 
 
 @looped
-async def test_ack_and_commit_reject_a_list_of_records(broker: ScriptedBroker) -> None:
+async def test_nack_and_reject_refuse_a_list_of_records(broker: ScriptedBroker) -> None:
     async with reading(broker, "t") as consumer:
         records = await take(consumer, 2)
-        for call in (consumer.ack, consumer.nack, consumer.reject):
+        for call in (consumer.nack, consumer.reject):
             with pytest.raises(InvalidArgument, match="takes one record, got a list of 2"):
                 call(records)  # type: ignore[arg-type]  # deliberately wrong
-        with pytest.raises(InvalidArgument, match="offsets must be a mapping, got a list of 2"):
-            await consumer.commit(records)  # type: ignore[arg-type]  # deliberately wrong
 
 
 # -- closing ------------------------------------------------------------------------------

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.client.aio.operations import AsyncMonitor, run
 from ringlog.client.network.engine import RequestSpec, monotonic_ms
-from ringlog.client.network.operations import Operation, RunCallback, T, WaitUntil, send_request
+from ringlog.client.network.operations import Operation, RunCallback, WaitUntil, send_request
 from ringlog.client.network.requests import ANY_BROKER, Response
 from ringlog.client.protocol.messages import Done, MetadataRequest
 from tests.fixtures.looped import looped
@@ -21,7 +21,7 @@ class Answering:
         return [Response(Done(), address="a:1") for _ in requests]
 
 
-async def go(call: Operation[T], changed: AsyncMonitor | None = None) -> T:
+async def go[T](call: Operation[T], changed: AsyncMonitor | None = None) -> T:
     return await run(Answering(), changed or AsyncMonitor(), call)
 
 

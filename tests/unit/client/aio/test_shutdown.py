@@ -163,7 +163,7 @@ def test_undelivered_records_in_a_stopped_loop_are_logged_at_exit(
 
 
 def test_shutdown_hook_does_not_keep_the_loop_alive() -> None:
-    async def main() -> "weakref.ref[asyncio.AbstractEventLoop]":
+    async def main() -> weakref.ref[asyncio.AbstractEventLoop]:
         loop = asyncio.get_running_loop()
         Client([], "producer")
         return weakref.ref(loop)
@@ -179,7 +179,7 @@ def test_client_is_collected_even_if_its_network_client_refers_to_it(
 ) -> None:
     """This happens if a serializer or the loop's exception handler is a method of the owner."""
 
-    async def main() -> "weakref.ref[object]":
+    async def main() -> weakref.ref[object]:
         client = kind(bootstrap_servers="127.0.0.1:1")
         vars(client._client)["owner"] = client
         await client.close()

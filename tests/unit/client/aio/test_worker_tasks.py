@@ -252,7 +252,7 @@ async def test_plain_function_that_cancels_its_task_fails_and_the_worker_continu
     assert (world.notes.acked, list(world.notes.nacked)) == ([0, 2], [1])
 
 
-def own_task() -> "asyncio.Task[object]":
+def own_task() -> asyncio.Task[object]:
     task = asyncio.current_task()
     assert task is not None
     return task
@@ -372,9 +372,8 @@ async def test_handler_that_swallows_its_cancellation_fails_its_record(
 
     await world.handle(handle)
     assert world.notes.acked == [1, 3, 5]
-    # Before Python 3.11.3, a timeout after a swallowed cancellation raises CancelledError.
-    assert world.notes.nacked.pop(4).startswith("the handler was cancelled")
-    assert world.notes.nacked == dict.fromkeys((0, 2), "the handler was cancelled, and returned")
+    reason = "asyncio.exceptions.CancelledError: the handler was cancelled, and returned"
+    assert world.notes.nacked == dict.fromkeys((0, 2, 4), reason)
 
 
 @pytest.mark.parametrize("earlier", [swallow, fan_out, fan_out_and_wait])

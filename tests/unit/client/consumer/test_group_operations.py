@@ -40,11 +40,11 @@ def test_iterating_with_acks_finishes_everything_and_close_stores_it(world: Worl
     assert world.coordinator.members == {}
 
 
-def test_commit_acks_delivered_records_and_waits_until_stored(world: World) -> None:
+def test_commit_acks_the_named_records_and_waits_until_stored(world: World) -> None:
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 4)
         assert consumer.nack(records[1], delay_ms=60_000, reason="later")
-        consumer.commit()
+        consumer.commit(records)
         ledger = world.coordinator.ledger()
         assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
         assert consumer.committed("t", 0) == 1
@@ -81,7 +81,7 @@ WRONG: dict[str, Callable[[Consumer, object], object]] = {
 }
 
 
-@pytest.mark.parametrize("call", WRONG)
+@pytest.mark.parametrize("call", [one for one in WRONG if one != "ack"])
 def test_acknowledging_a_non_record_explains_the_expected_argument(world: World, call: str) -> None:
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 2)
@@ -108,8 +108,8 @@ def test_commit_with_invalid_offsets_raises_and_acks_nothing(
 ) -> None:
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 2)
-        for what in (records, records[0], {"t": 1}, {ZERO: "1"}, 5):
-            with pytest.raises(InvalidArgument, match=r"offset|partition"):
+        for what in ([*records, None], records[0], {"t": 1}, {ZERO: "1"}, 5, "", ZERO):
+            with pytest.raises(InvalidArgument, match=r"offset|partition|records"):
                 consumer.commit(what)  # type: ignore[arg-type]  # wrong on purpose
         with pytest.raises(InvalidArgument, match="metadata"):
             consumer.commit({ZERO: 1}, metadata=b"x")  # type: ignore[arg-type]  # wrong on purpose
@@ -317,8 +317,7 @@ def test_reason_with_invalid_unicode_is_escaped(world: World, call: str) -> None
     with world.consumer() as consumer:
         records = consumer.poll(FAR_S, 3)
         assert getattr(consumer, call)(records[0], reason="cannot open \udcff.txt")
-        assert consumer.ack(records[1])
-        consumer.commit()
+        consumer.commit([records[1]])
     assert world.coordinator.ledger().reasons == ["cannot open \\udcff.txt"]
 
 
@@ -455,7 +454,7 @@ def test_reentrant_acknowledgements_are_deferred_and_reentrant_waits_are_rejecte
             } == {4}
             with pytest.raises(InvalidArgument, match="interrupted another call"):
                 consumer.commit()
-        consumer.commit()
+        consumer.commit(records)
         ledger = world.coordinator.ledger()
         assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
 
@@ -490,7 +489,7 @@ def test_poll_can_be_interrupted_anywhere_by_an_acknowledgement(world: World) ->
             assert consumer.health().state == "ok"
 
         assert interrupt_everywhere(poll, settle, begin=poll) > 50
-        consumer.commit()
+        consumer.commit(got)
         assert [record.offset for record in got] == list(range(len(got)))
         assert world.coordinator.ledger().committed == len(got)
 

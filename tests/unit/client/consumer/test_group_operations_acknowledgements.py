@@ -115,13 +115,16 @@ def test_record_being_processed_fails_when_the_application_exits_with_an_error(
 
 @pytest.mark.parametrize("policy", ["manual", "after"])
 @pytest.mark.parametrize("most", [1, 10])
-def test_error_is_charged_only_if_the_record_is_known(world: World, most: int, policy: str) -> None:
+def test_error_is_charged_to_the_oldest_record_and_a_batch_is_isolated(
+    world: World, most: int, policy: str
+) -> None:
     def read() -> None:
         with world.consumer(ack_policy=policy) as consumer:
             raise ValueError(len(consumer.poll(FAR_S, most)))
 
     with pytest.raises(ValueError, match=str(most)):
         read()
+    # The coordinator charges the oldest record of a member that leaves as failing.
     assert world.leave_request() == ((LEAVING, {0: 2}) if most == 1 else (FAILING, {}))
 
 
@@ -220,11 +223,11 @@ def test_ack_policy_after_gives_a_batch_the_time_of_all_its_records(world: World
 def test_committing_batches_gives_them_the_time_of_all_their_records(world: World) -> None:
     world.coordinator.settings.ack_timeout_ms = 250
     with world.consumer() as consumer:
-        assert len(consumer.poll(FAR_S, 2)) == 2
-        consumer.commit()
-        assert len(consumer.poll(FAR_S)) == 8
+        consumer.commit(consumer.poll(FAR_S, 2))
+        records = consumer.poll(FAR_S)
+        assert len(records) == 8
         time.sleep(0.6)
-        consumer.commit()
+        consumer.commit(records)
     ledger = world.coordinator.ledger()
     assert (ledger.committed, ledger.retries) == (10, {})
 
@@ -280,7 +283,7 @@ async def test_reentrant_acknowledgements_of_an_async_consumer_are_deferred(worl
                 block.marks.count(0)
                 for block in next(iter(consumer._in_flight.partitions.values())).blocks
             } == {4}
-        await consumer.commit()
+        await consumer.commit(records)
         ledger = world.coordinator.ledger()
         assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
 
@@ -329,7 +332,7 @@ async def test_repeated_backward_seek_of_an_async_consumer_makes_records_unfinis
         records = await consumer.poll(FAR_S)
         assert [one.offset for one in records] == list(range(5, 10))
         assert consumer.nack(records[0])
-        await consumer.commit()
+        await consumer.commit([])
         ledger = world.coordinator.ledger()
         assert (ledger.committed, ledger.retries) == (5, {5: 2})
 

@@ -1,6 +1,7 @@
-"""An application error is not charged to a record that may not have caused it."""
+"""An application error never dead-letters a record that may not have caused it."""
 
 import asyncio
+import contextlib
 import sys
 import threading
 import weakref
@@ -27,26 +28,16 @@ def fail_after_the_first_of_two(consumer: Consumer) -> None:
     consumer.ack(first)
 
 
-def fail_with_the_second_and_leave_the_first(consumer: Consumer) -> None:
-    for record in consumer:
-        if record.offset == 1:
-            consumer.nack(record, reason="bad")
-            return
-
-
 @pytest.mark.parametrize(
     ("work", "failed"),
     [
         (fail_with_the_first_of_two, {0: 2}),
         (fail_after_the_first_of_two, {}),
-        (fail_with_the_second_and_leave_the_first, {1: 2}),
     ],
 )
-def test_record_left_unacknowledged_is_only_a_suspect(
+def test_oldest_unanswered_record_of_a_batch_is_left_to_the_coordinator(
     world: World, work: Callable[[Consumer], None], failed: dict[int, int]
 ) -> None:
-    """Charging its last attempt would dead-letter it, so the coordinator isolates it first."""
-
     def read() -> None:
         with world.consumer() as consumer:
             work(consumer)
@@ -55,6 +46,16 @@ def test_record_left_unacknowledged_is_only_a_suspect(
     with pytest.raises(ValueError, match="boom"):
         read()
     assert world.leave_request() == (FAILING, failed)
+
+
+def test_guess_does_not_use_a_last_attempt(world: World) -> None:
+    """That would dead-letter the record, so the coordinator isolates it first."""
+    world.coordinator.settings.max_attempts = 1
+    with contextlib.suppress(ValueError), world.consumer() as consumer:
+        fail_after_the_first_of_two(consumer)
+        raise ValueError("boom")
+    assert world.leave_request() == (FAILING, {})
+    assert world.coordinator.ledger().reasons == []
 
 
 def end_program(consumer: Consumer, error: BaseException) -> None:

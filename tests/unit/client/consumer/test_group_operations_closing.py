@@ -180,15 +180,15 @@ async def test_refused_acknowledgements_are_reported_and_leave_time_to_leave_the
     with world.broker:
         kind = AsyncConsumer if is_async else Consumer
         consumer = kind("t", bootstrap_servers=world.broker.address, group_id="g")
-        count = 0
-        while count < 20:
-            count += len(await call(consumer.poll(FAR_S)))
+        records = []
+        while len(records) < 20:
+            records += await call(consumer.poll(FAR_S))
         monkeypatch.setattr(GroupAgent, "wait_until", until_refused)
         named = (
             "acknowledgements for t-0 are not stored: its leader has not reported its end offset"
         )
         with pytest.raises(DeadlineExceeded, match=named):
-            await call(consumer.commit())
+            await call(consumer.commit(records))
         await call(consumer.close(FAR_S))
     assert deadlines[-2] < deadlines[-1], "the leave request has its own deadline"
     assert not world.coordinator.members

@@ -45,7 +45,7 @@ def test_run_abandoned_by_its_loop_ends_quietly(
     ignored: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", ignored.append)
 
-    async def begin() -> "asyncio.Task[None]":
+    async def begin() -> asyncio.Task[None]:
         begun = asyncio.Event()
 
         async def handler(_: Record) -> None:

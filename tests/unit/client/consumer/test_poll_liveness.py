@@ -4,7 +4,7 @@ import contextlib
 import threading
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import TypeVar, cast
+from typing import cast
 
 import pytest
 
@@ -18,7 +18,6 @@ from ringlog.client.protocol.groups import FAILING, LEAVING, GroupHeartbeatReque
 from ringlog.client.record import Record
 from tests.unit.client.group.group_world import ZERO, Client, joined
 
-T = TypeVar("T")
 TIME_MS = 5_000
 """The group's ack timeout."""
 
@@ -66,7 +65,7 @@ def watched(monkeypatch: pytest.MonkeyPatch) -> Watched:
     return deserialized
 
 
-def in_thread(call: Callable[[], T]) -> T:
+def in_thread[T](call: Callable[[], T]) -> T:
     """Call a function on a new thread, and return its result after the thread has ended."""
     results: list[T] = []
     thread = threading.Thread(target=lambda: results.append(call()), name="worker")

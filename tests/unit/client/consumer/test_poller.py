@@ -62,10 +62,10 @@ def test_buffered_records_return_at_once_and_a_timeout_returns_none() -> None:
 def mock_group(world):
     group = world.poller.group = create_autospec(GroupAgent, instance=True)
     group.has_events = group.is_idle = False
-    failures = SimpleNamespace(is_paused=False, limit_take=lambda most: most)
     group.core = SimpleNamespace(
         in_flight=InFlightRecords(),
-        failures=failures,
+        pacing=SimpleNamespace(is_delaying=False, delays_loop=False),
+        turns=SimpleNamespace(missing_topic=lambda: None),
         member=SimpleNamespace(session_left_ms=lambda _now_ms: 1),
     )
     return group

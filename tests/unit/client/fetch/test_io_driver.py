@@ -27,7 +27,7 @@ from tests.unit.client.agent_world import AgentWorld
 from tests.unit.client.fetch_world import topic_metadata
 
 
-def is_woken(world: AgentWorld) -> "Waiter":
+def is_woken(world: AgentWorld) -> Waiter:
     return Waiter(world)
 
 
@@ -44,7 +44,7 @@ class Waiter:
             self.ready.set()
             self.woken = self.changed.wait(10)
 
-    def __enter__(self) -> "Waiter":
+    def __enter__(self) -> Waiter:
         self.ready = threading.Event()
         self.thread.start()
         self.ready.wait(10)

@@ -202,3 +202,17 @@ def test_asking_for_the_age_of_an_item_leaves_its_burst_running() -> None:
     assert [one.offset for one in burst] == [2]
     prefetch.abandon(item)
     assert prefetch.has_item_since(100)
+
+
+def test_a_record_that_is_chosen_out_of_turn_is_the_oldest_of_an_idle_key() -> None:
+    prefetch = PrefetchQueue()
+    prefetch.extend([record(0, at, key) for at, key in enumerate("aabbc")])
+    prefetch.begin_chosen(prefetch.pop(), 0, in_sequence=False)
+    assert [one.offset for one in prefetch.idle_heads(in_sequence=False)] == [2, 4]
+
+
+def test_a_retry_moves_forward_but_not_past_an_older_record_of_its_key() -> None:
+    prefetch = PrefetchQueue()
+    prefetch.extend([record(0, 1, "a"), record(0, 2, "a", 2), record(0, 3, "b", 2)])
+    prefetch.move_forward(lambda one: one.attempt > 1)
+    assert rest(prefetch) == [(0, 3), (0, 1), (0, 2)]

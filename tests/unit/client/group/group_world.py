@@ -38,7 +38,7 @@ class Client:
     """One simulated consumer: its group core, fetchers and prefetch queue."""
 
     def __init__(
-        self, world: "GroupWorld", reset_ms: int = EARLIEST, pause: PauseConfig | None = None
+        self, world: GroupWorld, reset_ms: int = EARLIEST, pause: PauseConfig | None = None
     ) -> None:
         self.world = world
         rng = random.Random(1)

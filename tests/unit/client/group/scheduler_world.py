@@ -6,6 +6,7 @@ from typing import cast
 from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, IdleSemaphore
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.held_acks import HeldAcks
+from ringlog.client.group.failures.failure_log import FailureLog
 from ringlog.client.group.leases import LeaseBacklog
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import ProcessingLimits
@@ -45,12 +46,18 @@ class PrefetchedRecords:
                 hanging=None,
                 set_hanging=lambda _hanging: None,
                 is_in_sequence=False,
+                topics=("t",),
             ),
             has_events=False,
             has_batch_handler=False,
             outputs=None,
             held_acks=HeldAcks(),
-            failures=SimpleNamespace(is_paused=False),
+            failures=SimpleNamespace(
+                log=FailureLog(),
+                policy=SimpleNamespace(is_waiting=lambda _partition, _offset: False),
+            ),
+            pacing=SimpleNamespace(is_active=False, is_delaying=False),
+            turns=SimpleNamespace(is_active=False, stop=lambda: None),
             review_busy_keys=lambda: None,
             backlog=LeaseBacklog(),
             take_back=self.back.extend,

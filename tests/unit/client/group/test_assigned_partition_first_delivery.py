@@ -98,12 +98,10 @@ def test_undeserializable_record_does_not_mark_earlier_ones_as_received() -> Non
     assigned = assigned_partition()
     deliver(assigned, record(0), record(1))
     assigned.mark_failed(record(2))
-    assigned._in_flight.ack_seen()
-    assigned.deliveries.collect()
-    assert assigned.deliveries.acked == [], "and it was not acked either"
+    assert assigned._in_flight.unanswered() == []
 
 
-def test_record_waiting_for_its_key_is_not_acked_with_a_later_one() -> None:
+def test_record_waiting_for_its_key_is_not_received_with_a_later_one() -> None:
     assigned, prefetched = assigned_partition(), PrefetchQueue()
     rows = [record(0, b"a"), record(1, b"a"), record(2, b"b")]
     deliver(assigned, *rows)
@@ -111,9 +109,7 @@ def test_record_waiting_for_its_key_is_not_acked_with_a_later_one() -> None:
     for _ in range(2):
         prefetched.next(None, lambda _: True, 0, in_sequence=False)
     assigned._in_flight.current = rows[2]
-    assigned._in_flight.ack_seen(prefetched.overtaken)
-    assigned.deliveries.collect()
-    assert assigned.deliveries.acked == [0, 1, 2, 3]
+    assert [at for _, at in assigned._in_flight.unanswered(prefetched.overtaken)] == [0, 2]
     assert assigned.deliveries.is_open(1)
 
 

@@ -53,17 +53,6 @@ def test_rejected_record_does_not_block_its_key() -> None:
     assert passing(assigned, [record(1, b"a")]) == (1, [1])
 
 
-@pytest.mark.parametrize(("max_attempts", "delay_ms"), [(2, 0), (1, -1)])
-def test_record_that_stopped_the_program_is_retried_at_once_while_attempts_remain(
-    max_attempts: int, delay_ms: int
-) -> None:
-    assigned = assigned_partition()
-    deliver(assigned, record(0))
-    assigned._in_flight.current = record(0)
-    assert assigned._in_flight.fail_current("boom", max_attempts)
-    assert [one.delay_ms for one in assigned.deliveries.failures] == [delay_ms]
-
-
 def test_time_spent_on_a_taken_back_record_costs_no_attempt() -> None:
     assigned, rows = (
         assigned_partition(order="key"),

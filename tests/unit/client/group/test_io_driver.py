@@ -54,6 +54,7 @@ class World(AgentWorld):
             partitions={},
             has_events=True,
             is_idle=False,
+            _collects=False,
             in_flight=InFlightRecords(),
         )
         for name in ("take_wakeup", "put_back_notice", "on_notice_reported"):

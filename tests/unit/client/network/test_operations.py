@@ -10,7 +10,6 @@ from ringlog.client.network.engine import RequestSpec, monotonic_ms
 from ringlog.client.network.operations import (
     Operation,
     RunCallback,
-    T,
     WaitUntil,
     run,
     run_callback,
@@ -28,7 +27,7 @@ class Answering:
         return [Response(Done(), address="a:1") for _ in requests]
 
 
-def go(call: Operation[T], changed: Monitor | None = None) -> T:
+def go[T](call: Operation[T], changed: Monitor | None = None) -> T:
     return run(Answering(), changed or Monitor(), call)
 
 

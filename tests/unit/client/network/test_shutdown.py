@@ -157,7 +157,7 @@ import multiprocessing.util, threading
 class Client:
     closed = False
 
-    def close(self, timeout):  # once, as real ones: from 3.13 on a child runs `atexit`, too
+    def close(self, timeout):  # once, as real ones: a child runs both `atexit` and the finalizers
         if not self.closed:
             print("closed", flush=True)
         self.closed = True

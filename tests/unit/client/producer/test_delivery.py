@@ -92,7 +92,7 @@ class Application:
 
 @pytest.mark.parametrize("how", ["keeps", "result", "exception"])
 def test_completed_delivery_does_not_keep_the_producer_alive(how: str) -> None:
-    def use(application: Application) -> "weakref.ref[Application]":
+    def use(application: Application) -> weakref.ref[Application]:
         if how != "keeps":
             with pytest.raises(DeliveryUnknown, match=r"^no response \(look\)$"):
                 application.delivery.result() if how == "result" else application.reraise()

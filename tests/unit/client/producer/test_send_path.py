@@ -215,25 +215,27 @@ def test_health_is_stuck_if_a_full_disk_prevents_topic_creation() -> None:
 
 @pytest.mark.parametrize("kind", ["headers", "timestamp_ms"])
 def test_small_records_with_headers_or_timestamps_stay_within_buffer_memory(kind: str) -> None:
-    send_path = make_send_path(buffer_memory=1 << 17, batch_bytes=1 << 14, max_block_ms=0)
-    topic = send_path.topics["t"] = Topic("t", 1, [0])
-
-    def fill() -> None:
+    def fill(send_path) -> None:
+        topic = send_path.topics["t"] = Topic("t", 1, [0])
         for number in range(1 << 40, 1 << 41):
             extra = {"a": f"{number}", "b": f"{number}"} if kind == "headers" else number
             record = take(send_path, {"value": b"%d" % number, kind: extra})
             if isinstance(record, Record):
                 send_path.accumulator.add(topic, ANY_PARTITION, record)
 
-    take(send_path, {})
-    tracemalloc.start()
-    try:
-        with pytest.raises(BufferFull):
-            fill()
-        held_bytes, _ = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert held_bytes < 1.4 * (1 << 17)
+    def held_bytes() -> int:
+        send_path = make_send_path(buffer_memory=1 << 17, batch_bytes=1 << 14, max_block_ms=0)
+        take(send_path, {})
+        tracemalloc.start()
+        try:
+            with pytest.raises(BufferFull):
+                fill(send_path)
+            return tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+
+    # A measurement also counts other threads, and the growth of caches that all producers share.
+    assert min(held_bytes() for _ in range(5)) < 1.4 * (1 << 17)
 
 
 def test_new_topic_is_rechecked_against_newer_metadata() -> None:

@@ -279,3 +279,12 @@ def test_printed_time_selects_its_record(shell, hourly):
     printed = shell.consume(*one, "--last", "2", "--template", "{time}").decode().split()
     row = shell.consume(*one, "--since", printed[0], "--until", printed[1], "--format", "json")
     assert json.loads(row)["value"] == "2"
+
+
+@pytest.mark.parametrize("rows", [1, 3])
+def test_row_names_without_a_header_cell_are_refused_for_that_reason(shell, rows):
+    table = b'"price"\t"kind"\n' + b"".join(b'"%d"\t310\t"Flat"\n' % n for n in range(rows))
+    assert "row names" in shell.produce(table, "--format", "csv", code=Exit.USAGE)
+    assert shell.stored() == b""
+    shell.produce(b'""\t' + table, "--format", "csv")
+    assert shell.stored().count(b'"price":"310"') == rows

@@ -78,7 +78,14 @@ def test_records_that_expired_in_a_backup_are_not_deleted_at_once(is_closed, ove
     quiet.assert_expires_at(now_ms + pause_ms)
 
 
-def test_changing_retention_ms_ends_the_pause():
+def test_raising_retention_ms_does_not_end_the_pause():
+    quiet = Quiet()
+    quiet.restart(3 * KEEP)
+    quiet.log.config = LogConfig(retention_ms=KEEP + HOUR)
+    quiet.assert_expires_at(3 * KEEP + HOUR)
+
+
+def test_lowering_retention_ms_ends_the_pause():
     quiet = Quiet()
     quiet.restart(2 * KEEP)
     quiet.log.config = LogConfig(retention_ms=HOUR)

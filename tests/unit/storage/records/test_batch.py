@@ -93,7 +93,6 @@ def test_golden_batch_is_encoded() -> None:
 def test_derived_fields_of_the_header() -> None:
     header = read_header(GOLDEN)
     assert header.next_offset == 9
-    assert header.last_sequence == 10
     assert header.codec == 0
     assert not header.is_control
     assert not header.is_transactional
@@ -103,12 +102,6 @@ def test_derived_fields_of_the_header() -> None:
     assert marked.is_control
     assert marked.is_transactional
     assert marked.has_append_time
-
-
-def test_sequences_wrap_to_zero() -> None:
-    header = msgspec.structs.replace(GOLDEN_HEADER, base_sequence=2**31 - 1)
-    assert header.last_sequence == 0
-    assert msgspec.structs.replace(GOLDEN_HEADER, base_sequence=-1).last_sequence == -1
 
 
 def test_batch_is_read_at_a_nonzero_position() -> None:

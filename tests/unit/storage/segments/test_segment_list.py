@@ -15,7 +15,7 @@ def segments(*bases: int) -> SegmentList:
     return SegmentList(made)
 
 
-def bases(found: "SegmentList | list[Segment]") -> list[int]:
+def bases(found: SegmentList | list[Segment]) -> list[int]:
     return [segment.base_offset for segment in found]
 
 

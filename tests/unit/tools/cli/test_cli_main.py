@@ -23,8 +23,10 @@ def test_help_loads_and_lists_every_command(capsys: pytest.CaptureFixture[str]) 
     out = capsys.readouterr().out
     for name in COMMANDS:
         assert f"\n  {name} " in out
-        assert main([name, "-h"]) == Exit.DONE
-    assert "Example" in capsys.readouterr().out
+    # click keeps the help option of a command's first context, and other tests make their own.
+    program = "from ringlog.tools.cli import main\n"
+    program += f"assert not any(main([name, '-h']) for name in {[*COMMANDS]})"
+    assert b"Example" in subprocess.check_output([sys.executable, "-c", program])
 
 
 def test_version_is_printed(capsys: pytest.CaptureFixture[str]) -> None:

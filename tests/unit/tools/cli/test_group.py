@@ -65,19 +65,16 @@ class Admin:
         self._call("describe", group_id)
         return FOUND
 
-    def preview_reset(
-        self, group_id: str, topic: str, to: object, *, create: bool, require_complete: bool
-    ) -> ResetPreview:
-        assert not create
-        assert require_complete
+    def preview_reset(self, group_id: str, topic: str, to: object, **options: bool) -> ResetPreview:
+        assert [name for name, is_set in options.items() if is_set] == ["require_complete"]
         self._call("look", group_id, topic, to)
         moves = (ResetMove(0, 4, 7, 1, 2, is_exact=False), ResetMove(1, -1, 8, 0, 0, is_exact=True))
         return ResetPreview(moves, {"fees": ("totals",)})
 
     def reset_group(
-        self, group_id: str, topic: str, to: object, *, force: bool, create: bool
+        self, group_id: str, topic: str, to: object, *, force: bool, **options: bool
     ) -> None:
-        assert not create
+        assert not any(options.values())
         self._call("reset", group_id, topic, to, force)
 
     def alter_group(self, group_id: str, **settings: object) -> None:
@@ -303,3 +300,14 @@ def test_durations_and_printed_times_are_accepted(admin):
     reset = ["group", "reset", "billing", "orders", "--to"]
     assert main([*reset, "2026-01-31 08:00:00 UTC"]) == Exit.DONE
     assert datetime(2026, 1, 31, 8, tzinfo=UTC).timestamp() * 1000 in admin.calls[-2]
+
+
+def test_a_terminal_calls_dead_letters_by_their_name(admin, capsys, monkeypatch):
+    found = msgspec.structs.replace(FOUND, partitions=(msgspec.structs.replace(ROW, parking=5),))
+    monkeypatch.setattr(admin, "describe_group", lambda _self, _group_id: found)
+    monkeypatch.setattr("sys.stdout.isatty", lambda: True)
+    assert main(["group", "describe", "billing"]) == Exit.DONE
+    printed = capsys.readouterr().out
+    assert "dead-lettering" in printed
+    assert "dead-lettered" in printed
+    assert "park" not in printed

@@ -6,7 +6,7 @@ from typing import ClassVar, Self
 import pytest
 
 from ringlog.client.errors import PartitionDamaged, UnknownTopic
-from ringlog.client.topic_info import CreatedTopic, PartitionInfo, TopicInfo
+from ringlog.client.topic_info import AlterPreview, CreatedTopic, PartitionInfo, TopicInfo
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 
@@ -66,7 +66,11 @@ class Admin:
         self.calls.append(("create_topic", *arguments))
         return self.created
 
-    def alter_topic(self, *arguments: object) -> None:
+    def preview_alter(self, *_arguments: object) -> AlterPreview:
+        return AlterPreview({}, (), {}, 0, 0, {})
+
+    def alter_topic(self, *arguments: object, accept_loss: bool) -> None:
+        assert not accept_loss
         self.calls.append(("alter_topic", *arguments))
 
     def delete_topic(self, *arguments: object) -> None:

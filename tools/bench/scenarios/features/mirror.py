@@ -156,7 +156,7 @@ def _produce(producer: BatchProducer, value: bytes, records: int) -> float:
     return records / (time.perf_counter() - start)
 
 
-def _wait_for_copy(target: Admin, records: int, mirror: "subprocess.Popen[bytes]") -> None:
+def _wait_for_copy(target: Admin, records: int, mirror: subprocess.Popen[bytes]) -> None:
     until_ms = monotonic_ms() + FLUSH_TIMEOUT_S * 1000
     while mirror.poll() is None and monotonic_ms() < until_ms:
         with suppress(UnknownTopic):
@@ -170,7 +170,7 @@ def _wait_for_copy(target: Admin, records: int, mirror: "subprocess.Popen[bytes]
 @contextmanager
 def _running_mirror(
     source: str, target: str, options: list[str]
-) -> Iterator["subprocess.Popen[bytes]"]:
+) -> Iterator[subprocess.Popen[bytes]]:
     words = [*PROGRAM, "mirror", "run", "--source", source, "--target", target, *options]
     with subprocess.Popen(words, stderr=subprocess.DEVNULL) as process:
         try:

@@ -11,17 +11,17 @@ if TYPE_CHECKING:
     from ringlog.tools.simulator.cluster.world import ClusterWorld
 
 
-def is_quiescent(world: "ClusterWorld") -> bool:
+def is_quiescent(world: ClusterWorld) -> bool:
     """Return True if all client calls are complete and all replicas are equal and durable."""
     return next(iter(_pending_work(world)), None) is None
 
 
-def describe_pending(world: "ClusterWorld") -> str:
+def describe_pending(world: ClusterWorld) -> str:
     """Return a one-line description of the work that is still pending."""
     return "not quiescent: " + "; ".join(_pending_work(world)[:6])
 
 
-def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partition]:
+def replicas_of(world: ClusterWorld, partition: TopicPartition) -> list[Partition]:
     """Return the open replicas of a partition."""
     found = []
     for broker in world.brokers.values():
@@ -34,7 +34,7 @@ def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partit
     return found
 
 
-def compacted_offsets(world: "ClusterWorld") -> int:
+def compacted_offsets(world: ClusterWorld) -> int:
     """Return how many offsets the open replicas have compacted, in all."""
     return sum(
         replica.log.compaction.clean
@@ -43,7 +43,7 @@ def compacted_offsets(world: "ClusterWorld") -> int:
     )
 
 
-def _pending_work(world: "ClusterWorld") -> list[str]:
+def _pending_work(world: ClusterWorld) -> list[str]:
     reasons = [f"{b.name} is not serving" for b in world.brokers.values() if not b.is_serving]
     if world.history.open:
         reasons.append(f"{world.history.open} writes are pending")
@@ -63,7 +63,7 @@ def _pending_work(world: "ClusterWorld") -> list[str]:
     return reasons
 
 
-def _pending_reassignments(world: "ClusterWorld") -> list[str]:
+def _pending_reassignments(world: ClusterWorld) -> list[str]:
     """Describe the unfinished plans and the partitions that still have to be reassigned."""
     reasons, is_lost = [], False
     directories = {broker.directory_id for broker in world.brokers.values()}
@@ -84,7 +84,7 @@ def _pending_reassignments(world: "ClusterWorld") -> list[str]:
     ]
 
 
-def _voters(world: "ClusterWorld", place: TopicPartition) -> tuple[str, ...]:
+def _voters(world: ClusterWorld, place: TopicPartition) -> tuple[str, ...]:
     """Return the voters in the most up-to-date open log, or () if there is no such log.
 
     The assignment names the old voters until a move has ended, and so may a departing replica.
@@ -94,7 +94,7 @@ def _voters(world: "ClusterWorld", place: TopicPartition) -> tuple[str, ...]:
     return () if newest is None else newest.group.configuration.voters
 
 
-def _partition_problem(world: "ClusterWorld", place: TopicPartition, factor: int) -> str:
+def _partition_problem(world: ClusterWorld, place: TopicPartition, factor: int) -> str:
     committed_log = world.committed_log(place)
     if committed_log is None:
         return "has committed nothing"

@@ -146,7 +146,7 @@ class GroupMember:
         style: ConsumeStyle,
         outcome_of: Callable[[Record], Outcome],
         busy_us: int,
-        on_exit: Callable[["GroupMember"], None],
+        on_exit: Callable[[GroupMember], None],
     ) -> None:
         """Create the member and start joining the group.
 

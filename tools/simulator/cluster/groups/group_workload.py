@@ -38,7 +38,7 @@ RECOVERY_RESTART_US = (10_000, 300_000)
 class GroupWorkload:
     """Keeps the planned number of members running, and crashes, closes and pauses them."""
 
-    def __init__(self, world: "ClusterWorld", plan: GroupPlan) -> None:
+    def __init__(self, world: ClusterWorld, plan: GroupPlan) -> None:
         self._world = world
         self.plan = plan
         self._rng = world.stream("fleet")

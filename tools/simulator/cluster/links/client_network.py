@@ -48,7 +48,7 @@ class Connection:
 
     def __init__(
         self,
-        net: "ClientNetwork",
+        net: ClientNetwork,
         client: Process,
         broker: ClientListener,
         peer: bytes,

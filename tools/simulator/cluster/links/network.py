@@ -65,7 +65,7 @@ class Network:
             self.heal(direction)
         self.congestion.clear()
 
-    def stall(self, pipe: "Pipe") -> None:
+    def stall(self, pipe: Pipe) -> None:
         """Register a pipe to be resumed when the cut in its direction heals."""
         self._stalled.setdefault(pipe.direction, []).append(pipe)
 

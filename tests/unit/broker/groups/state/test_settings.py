@@ -19,7 +19,7 @@ def test_wire_form_sets_every_field() -> None:
     wire = Settings(max_attempts=7).wire()
     assert None not in [getattr(wire, name) for name in wire.__struct_fields__]
     only_stored = ("share_from_start", "has_chosen_order")
-    assert (*wire.__struct_fields__, *only_stored) == Settings.__struct_fields__
+    assert {*wire.__struct_fields__, *only_stored} == set(Settings.__struct_fields__)
     assert wire.max_attempts == 7
 
 

@@ -44,7 +44,7 @@ class Led:
         self.is_transferring = False
         self.missing = 0
 
-    def find(self, topic: str, topic_uuid: bytes, partition: int) -> "Led":
+    def find(self, topic: str, topic_uuid: bytes, partition: int) -> Led:
         assert (topic, topic_uuid, partition) == ("t", TOPIC.topic_uuid, 0)
         if self.elsewhere is not None:
             raise self.elsewhere

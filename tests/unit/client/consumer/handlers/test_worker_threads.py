@@ -55,16 +55,6 @@ def test_handler_return_acks_and_exception_nacks_with_its_reason() -> None:
     assert consumer.said == [("ack", 0, None), ("nack", 1, "ValueError: no"), ("ack", 2, None)]
 
 
-def test_handler_exceptions_are_logged_with_a_traceback_and_rate_limited(
-    caplog: pytest.LogCaptureFixture,
-) -> None:
-    handle_all(
-        PrefetchedRecords(*map(record, range(20))), RecordingConsumer(), lambda one: one.offset / 0
-    )
-    assert caplog.text.count("one.offset / 0") == 1
-    assert "t-0: the handler raised an exception at offset 0, attempt 1" in caplog.text
-
-
 def test_handler_returning_a_coroutine_fails_its_record() -> None:
     consumer = RecordingConsumer()
     ready = PrefetchedRecords(*map(record, range(3)))

@@ -19,7 +19,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.fetch.requests import COMMITTED_END, LOG_END
 from ringlog.client.health import Health
-from ringlog.client.network.operations import Operation, T
+from ringlog.client.network.operations import Operation
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.messages import DELETED_TIME
 from ringlog.client.record import Record
@@ -51,7 +51,7 @@ class ListReader:
         self.closed = False
         self.stuck_at: int | None = None
 
-    def __enter__(self) -> "ListReader":
+    def __enter__(self) -> ListReader:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -146,7 +146,7 @@ def drive(replay: Replay, reader: ListReader) -> Generator[Record]:
             yield from records
 
 
-def done(call: Operation[T]) -> T:
+def done[T](call: Operation[T]) -> T:
     """Run an operation that never waits, and return its result. Its requests fail."""
     try:
         action = next(call)

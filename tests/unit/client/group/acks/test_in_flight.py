@@ -306,15 +306,13 @@ def test_extended_record_gets_exactly_the_requested_time() -> None:
     assert in_flight.partitions[ZERO].failures[-1].reason == "not acknowledged within 280 ms"
 
 
-def test_ack_seen_leaves_records_not_yet_received() -> None:
+def test_unanswered_leaves_out_records_not_yet_received() -> None:
     in_flight = in_flight_with(*range(4))
     in_flight.add_partition(ONE)
     in_flight.add_records(in_flight.partitions[ONE], [record(one, 1) for one in range(2)])
     in_flight.current = record(2)
     in_flight.fail(record(1), NACK, -1, "")
-    in_flight.ack_seen()
-    assert acked(in_flight) == [0, 1, 2, 3]
-    assert acked(in_flight, partition=ONE) == []
+    assert [(block.partition, at) for block, at in in_flight.unanswered()] == [(ZERO, 0), (ZERO, 2)]
 
 
 def test_records_stay_received_after_the_last_one_is_acked() -> None:
@@ -323,8 +321,7 @@ def test_records_stay_received_after_the_last_one_is_acked() -> None:
     in_flight.current = record(2)
     in_flight.ack(record(2))
     assert acked(in_flight) == [2, 3]
-    in_flight.ack_seen()
-    assert acked(in_flight) == [0, 2]
+    assert [at for _, at in in_flight.unanswered()] == [0, 1]
 
 
 def test_unseen_records_are_taken_back_without_an_acknowledgement() -> None:
@@ -374,13 +371,11 @@ def test_redelivered_record_does_not_count_as_received() -> None:
     assert timeouts(in_flight) == [(0, 1)]
 
 
-@pytest.mark.parametrize("rejects", [True, False])
-def test_undeserializable_record_is_rejected_or_skipped(rejects: bool) -> None:
+def test_undeserializable_record_is_skipped() -> None:
     in_flight = in_flight_with(0)
-    in_flight.rejects_undecodable = rejects
     in_flight.discard_undecodable(record(0), "no json")
-    assert bool(in_flight.partitions[ZERO].failures) is rejects
-    assert acked(in_flight) == ([] if rejects else [0, 1])
+    assert not in_flight.partitions[ZERO].failures
+    assert acked(in_flight) == [0, 1]
 
 
 def test_application_that_never_acks_is_warned_once(caplog: pytest.LogCaptureFixture) -> None:
@@ -432,8 +427,10 @@ def test_all_skipped_records_of_a_batch_time_out(*, is_acked: bool) -> None:
 @pytest.mark.parametrize("rejects", [True, False])
 def test_undeserializable_record_does_not_mark_earlier_ones_as_skipped(*, rejects: bool) -> None:
     in_flight = list_of_ten()
-    in_flight.rejects_undecodable = rejects
-    in_flight.discard_undecodable(record(7), "bad")
+    if rejects:
+        in_flight.fail(record(7), REJECT, -1, "bad", is_answer=False)
+    else:
+        in_flight.discard_undecodable(record(7), "bad")
     assert timed_out(in_flight, 0, 100, 200, 300) == [0]
 
 

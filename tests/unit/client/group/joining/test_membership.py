@@ -103,7 +103,7 @@ def test_join_request_carries_everything_and_does_not_long_poll() -> None:
     world.member.join(["t", "u"])
     body = world.due()
     assert body == GroupHeartbeatRequest(
-        "g", "id1", JOINING, "me", 0, ["t", "u"], world.settings, []
+        "g", "id1", JOINING, "me", 0, ["t", "u"], world.settings, [], release=""
     )
     assert world.due() is None
     world.reply(1, 0, 2, fresh=(0, 2))
@@ -111,10 +111,12 @@ def test_join_request_carries_everything_and_does_not_long_poll() -> None:
     events = world.member.take_events()
     assert [one.grant.partition for one in events if isinstance(one, Granted)] == [0, 2]
     body = world.due()
-    assert body == GroupHeartbeatRequest("g", "id1", 1, "me", 0, None, None, owned(0, 2))
+    assert body == GroupHeartbeatRequest(
+        "g", "id1", 1, "me", 0, None, None, owned(0, 2), release=""
+    )
     world.nothing_new(1)
     body = world.due()
-    assert body == GroupHeartbeatRequest("g", "id1", 1, "me", 3_000)
+    assert body == GroupHeartbeatRequest("g", "id1", 1, "me", 3_000, release="")
 
 
 def test_a_revoked_partition_is_owned_until_it_is_released() -> None:

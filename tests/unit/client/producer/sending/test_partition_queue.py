@@ -43,7 +43,7 @@ def test_sequence_numbers_wrap_around_to_0() -> None:
     first, second = encoded(2), encoded(1)
     allocated.assign_sequence(first)
     allocated.assign_sequence(second)
-    assert (header(first).base_sequence, header(first).last_sequence) == (2**31 - 2, 2**31 - 1)
+    assert (header(first).base_sequence, header(first).last_offset_delta) == (2**31 - 2, 1)
     assert header(second).base_sequence == 0
 
 

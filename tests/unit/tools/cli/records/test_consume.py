@@ -46,7 +46,7 @@ def record(
 class FakeConsumer:
     """A fake `Consumer` with in-memory partitions."""
 
-    made: ClassVar[list["FakeConsumer"]] = []
+    made: ClassVar[list[FakeConsumer]] = []
     partitions: ClassVar[dict[int, list[Record]]] = {}
     late: ClassVar[list[Record]] = []
     """Records that are appended after the end offsets have been requested."""
@@ -60,7 +60,7 @@ class FakeConsumer:
         self.at: dict[TopicPartition, int] = {}
         self.paused: set[TopicPartition] = set()
         self.polls = 0
-        self._poller = self._client = self.network = self.metadata = self
+        self._poller = self.deserializing = self._client = self.network = self.metadata = self
         FakeConsumer.made.append(self)
 
     def filter_by(self, _wanted: object) -> None:

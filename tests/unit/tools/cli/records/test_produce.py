@@ -179,7 +179,7 @@ def test_abandoned_deliveries_have_an_unknown_outcome() -> None:
 class Producer:
     """A fake `BatchProducer` with scripted delivery results and `send` errors."""
 
-    made: ClassVar[list["Producer"]] = []
+    made: ClassVar[list[Producer]] = []
     outcomes: ClassVar[dict[bytes, RinglogError | None]] = {}
     raises: ClassVar[dict[bytes, BaseException]] = {}
     ended: ClassVar[bool] = True

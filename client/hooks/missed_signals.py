@@ -10,7 +10,7 @@ import signal
 import socket
 import sys
 import threading
-from functools import partial
+from contextlib import ExitStack
 
 from ringlog.client.runtime import signal_safe
 
@@ -19,8 +19,8 @@ WAKE_UPS = 10
 INTERVAL_S = 0.1
 
 
-def wake_main_thread_after(number: int) -> None:
-    """Interrupt the main thread's waits for a second whenever this signal arrives.
+def wake_main_thread_after(number: int, undo: ExitStack) -> None:
+    """Interrupt the main thread's waits for a second whenever this signal arrives, until `undo`.
 
     Call this on the main thread. It does nothing if an event loop has the signals' wake-up socket,
     or if no thread or socket can be made.
@@ -33,26 +33,38 @@ def wake_main_thread_after(number: int) -> None:
         return
     writer.setblocking(False)  # noqa: FBT003 standard library signature
     before = signal.set_wakeup_fd(writer.fileno(), warn_on_full_buffer=False)
-    if before != -1 or not _start_watching(reader, writer, number):
+    if before != -1 or not _start_watching(reader, number):
         signal.set_wakeup_fd(before)
         reader.close()
         writer.close()
         return
-    # A forked child may close the socket, and its signals would then write to another file.
-    os.register_at_fork(after_in_child=partial(signal.set_wakeup_fd, -1))
     # SIGURG is ignored by default, so it harms nobody. But only a handled signal ends a wait.
     if signal.getsignal(signal.SIGURG) is signal.SIG_DFL:
-        signal.signal(signal.SIGURG, lambda *_: None)
+        signal.signal(signal.SIGURG, _wake_up)
+
+    @undo.callback
+    def stop() -> None:
+        if (current := signal.set_wakeup_fd(-1)) != writer.fileno():
+            signal.set_wakeup_fd(current)  # an event loop has taken over
+        writer.close()  # which ends the thread
+        if signal.getsignal(signal.SIGURG) is _wake_up:
+            signal.signal(signal.SIGURG, signal.SIG_DFL)
 
 
-def _start_watching(reader: socket.socket, writer: socket.socket, number: int) -> bool:
+def _wake_up(*_: object) -> None:
+    pass
+
+
+def _start_watching(reader: socket.socket, number: int) -> bool:
     def watch() -> None:
-        with reader, writer:
+        with reader:
             left = 0
             while True:
                 reader.settimeout(INTERVAL_S if left else None)
                 try:
-                    if number in reader.recv(256):
+                    if not (arrived := reader.recv(256)):
+                        return
+                    if number in arrived:
                         left = WAKE_UPS
                 except TimeoutError:
                     left -= 1
