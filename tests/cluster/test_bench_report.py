@@ -133,9 +133,9 @@ def test_sends_are_a_sentence_and_shapes_have_a_row_for_each_job():
     ]
 
 
-@pytest.mark.long
-@pytest.mark.measures_memory
+@pytest.mark.peers
 def test_transactions_step_fills_its_section(report, tmp_path, monkeypatch):
+    peer_servers.kafka_class_path()  # the step fails without Kafka, and does not download it
     step = run.Step("transactions --records 0 --aborted 100", "")
     monkeypatch.setitem(run.STEPS, "transactions", step)
     (page := tmp_path / "page").write_text(marked("transactions"))
