@@ -54,6 +54,8 @@ def measure_steps(folder: Path, partitions: int) -> dict[str, float]:
 
     folder.mkdir()
     with CliBroker(folder, RINGLOG_STOP_TIMEOUT_MS="600000") as broker:
+        broker.stop(TIMEOUT_S)  # the first start in a checkout also compiles the modules
+        broker.start(TIMEOUT_S)
         empty_s = usage_of(broker.pid).cpu_s
         with (
             step("created", is_start=False),
@@ -84,4 +86,4 @@ def test_cpu_time_scales_linearly_to_ten_thousand_partitions(tmp_path: Path) -> 
     few, many = measure_steps(tmp_path / "few", FEW), measure_steps(tmp_path / "many", MANY)
     growth = {what: round(many[what] / few[what], 2) for what in few}
     print(growth)  # noqa: T201  for -rP
-    assert max(growth.values()) < MAX_GROWTH
+    assert all(0 < factor < MAX_GROWTH for factor in growth.values()), growth
