@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.fixtures.software import COMPILER, needs
 from tests.repo.manual.test_examples import PAGES, follow
 from tests.repo.test_packaging import copy_tree, install, run
 
@@ -24,9 +25,10 @@ def test_worker_example_passes_with_only_the_wheel_installed(tmp_path):
 
 @pytest.mark.cluster
 @pytest.mark.long
+@needs(*COMPILER)
 def test_tutorial_runs_from_the_wheel(tmp_path):
     source, site, project = copy_tree(tmp_path / "source"), tmp_path / "site", tmp_path / "project"
-    install(source, site)
+    install(source, site, compiler=None)  # an uncompiled broker warns, unlike the tutorial's
     shutil.rmtree(source)
     project.mkdir()
     path = f"{site / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
