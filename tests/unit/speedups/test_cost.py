@@ -38,6 +38,7 @@ def assert_few_calls(work):
 @pytest.mark.parametrize(
     ("serializer", "value"), [(None, b"value"), (None, "text"), ("json", {"a": [1, 2.5, None]})]
 )
+@pytest.mark.usefixtures("no_workers")
 def test_sends(broker, serializer, value):
     with Admin(broker.address) as admin:
         admin.create_topic("t")

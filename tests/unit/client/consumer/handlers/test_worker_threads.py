@@ -12,6 +12,7 @@ from ringlog.client.consumer.handlers.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.failure_reasons import Reason, reason_of, text_of
 from ringlog.client.record import Record
+from ringlog.client.runtime.handler_sends import HAS_WORKERS
 from ringlog.client.runtime.signal_safe import Monitor
 from tests.unit.client.group.scheduler_world import PrefetchedRecords, record
 
@@ -176,6 +177,7 @@ def test_unprintable_exception_is_reported_by_its_type() -> None:
 
 @pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError(), KeyboardInterrupt()])
 @pytest.mark.parametrize("concurrency", [1, 3])
+@pytest.mark.usefixtures("no_workers")
 def test_base_exception_ends_the_run(error: BaseException, concurrency: int) -> None:
     consumer = RecordingConsumer()
     ready = PrefetchedRecords(*(record(offset, b"k") for offset in range(9)))
@@ -194,6 +196,7 @@ def test_base_exception_ends_the_run(error: BaseException, concurrency: int) -> 
     assert raised.value is error
     assert consumer.said == [("ack", 0, None), ("nack", 1, reason_of(error))]
     assert ready.left() == list(range(2, 9))
+    assert not HAS_WORKERS  # although the error's traceback still refers to the worker
 
 
 @pytest.mark.parametrize("most", [0, 2])
