@@ -383,7 +383,6 @@ def alter(context: CoordinatorContext, request: AlterGroupRequest, group: Group)
         )
     if settings.group_mode != group.settings.group_mode:
         check_empty(request.group_id, group, "change its mode")
-    context.check_level(settings)
     return [] if settings == group.settings else [GroupAltered(settings)]
 
 

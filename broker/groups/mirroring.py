@@ -165,7 +165,7 @@ def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -
             # They are left over from before a switch, and would delay the switch back.
             for member_id in list(group.membership.members):
                 heartbeats.remove_member(member_id)
-        context.change(row.group_id, _group_changes(context, group, row))
+        context.change(row.group_id, _group_changes(group, row))
         _store_notes(coordinator, row, group, may_resume=True)
         # A group that makes no progress becomes idle here too, unless that would delete it.
         has_moved = _store_progress(context, heartbeats, row)
@@ -191,7 +191,7 @@ def _is_idle_with(context: CoordinatorContext, row: GroupProgress) -> bool:
         # An odd index is inside a range, which is then included whole, and so differs.
         stored = stored._replace(settled=stored.settled[first - first % 2 : last + last % 2])
     is_same = stored == (row.offset, row.metadata, row.settled)
-    return is_same and not _group_changes(context, group, row)
+    return is_same and not _group_changes(group, row)
 
 
 def _keep_alive(context: CoordinatorContext, group_id: str, group: Group) -> None:
@@ -241,7 +241,6 @@ def _load_settings(
         new = replace(new, group_mode=group.settings.group_mode)  # it cannot change under them
     if new == group.settings:
         return
-    context.check_level(new)
     if not group.membership or row.topic in group.membership.subscribed():
         context.change(row.group_id, [GroupAltered(new)])
         heartbeats.on_altered()
@@ -330,11 +329,10 @@ def _settings_of(row: GroupProgress, defaults: Settings) -> Settings:
     return replace(settings, share_from_start=row.share_from_start)
 
 
-def _group_changes(context: CoordinatorContext, group: Group, row: GroupProgress) -> list[Command]:
+def _group_changes(group: Group, row: GroupProgress) -> list[Command]:
     # The mode cannot change under Kafka members, which stay until their next heartbeat.
     settings = group.settings if group.membership else _settings_of(row, Settings())
     if settings != group.settings or not group.is_mirrored:
-        context.check_level(settings)
         return [GroupMade(settings, is_mirrored=True)]
     return []
 

@@ -6,7 +6,6 @@ bounds. A count that a failure hides is -1, and never 0.
 """
 
 from collections.abc import Mapping
-from contextlib import suppress
 
 from ringlog.client.admin.groups import GroupAdminCalls
 from ringlog.client.admin.reset_preview import count_unfinished
@@ -22,7 +21,6 @@ from ringlog.client.protocol.groups import (
 from ringlog.client.protocol.messages import LATEST
 from ringlog.client.protocol.retention import CheckAlterationRequest, CheckAlterationResponse
 from ringlog.client.runtime.arguments import check_mapping
-from ringlog.client.runtime.units import parse_integer
 from ringlog.client.topic_info import AlterPreview, PartitionInfo, TopicInfo
 
 ACCEPT_HINT = "pass accept_loss=True (--accept-loss) to make the change anyway"
@@ -94,22 +92,6 @@ class DeletionCalls(GroupAdminCalls):
                 yield from self.count_losses(topic, forced if effect.waits_for_groups else cuts)
             ),
         )
-
-
-def assumed_effect(changes: Mapping[str, str | None], now_ms: int) -> CheckAlterationResponse:
-    """Return the worst effect of changes that a controller of release 0.13.0 cannot check."""
-    effect = CheckAlterationResponse({}, [])
-    for name, value in changes.items():
-        with suppress(ValueError):  # the change itself reports an invalid value
-            if name == "retention.ms" and (age_ms := parse_integer(name, value or "-1")) >= 0:
-                effect.expired_ms = max(0, now_ms - age_ms)
-            elif name == "retention.bytes":
-                effect.size_bytes = parse_integer(name, value or "-1")
-        effect.compacts |= name in {"cleanup.policy", "delete.retention.ms"}
-        effect.ends_tiering |= name == "remote.storage.enable"
-    if effect != CheckAlterationResponse({}, []):
-        effect.rules.append("a controller of release 0.13.0 cannot tell what the change deletes")
-    return effect
 
 
 def check_no_loss(name: str, preview: AlterPreview) -> None:

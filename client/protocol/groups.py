@@ -60,7 +60,7 @@ class GroupSettings(Message):
     dead_letter_topic: str | None = None
     """`auto`, a topic name, or empty to disable dead letters."""
     rate: str | None = None
-    """Such as `10/s`, or empty for none. A broker of 0.13.0 ignores it, and responds with None."""
+    """Such as `10/s`, or empty for none."""
 
 
 DAY_MS = 86_400_000

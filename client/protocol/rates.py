@@ -2,7 +2,7 @@
 
 import re
 
-from ringlog.client.errors import InvalidGroup, UnsupportedVersion
+from ringlog.client.errors import InvalidGroup
 from ringlog.client.protocol.struct import Int64, Message
 
 GRANT_MS = 25
@@ -26,12 +26,6 @@ def interval_ms(rate: str) -> float:
     """Return the time for one call at a rate from `normal_rate`, or 0 without a rate."""
     calls, _, unit = rate.partition("/")
     return _PERIODS_MS[unit] / int(calls) if rate else 0
-
-
-def rate_unsupported(group_id: str) -> UnsupportedVersion:
-    """Return the error for a coordinator that would drop a rate without a word."""
-    cause = f"the coordinator of group {group_id!r} cannot enforce a rate"
-    return UnsupportedVersion(cause, hint="upgrade all brokers to 0.14.0")
 
 
 class PermitRequest(Message):

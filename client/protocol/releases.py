@@ -6,7 +6,7 @@ from typing import Final, Literal
 from ringlog import __version__
 from ringlog.client.errors import UnsupportedVersion
 
-OLDEST_BROKER: Final = (0, 13)
+OLDEST_BROKER: Final = (0, 14)
 """The last release."""
 
 OLDEST_CLIENT: Final = (0, 11)

@@ -68,7 +68,7 @@ class SegmentAge(msgspec.Struct, array_like=True, frozen=True, gc=False):
     paused_until_ms: _Number
     """The end of the leader's `retention_pause`, or 0."""
     arrivals: tuple[_Number, ...] = ()
-    """`Arrivals.flat` of the records that are sent with it. Release 0.13.0 does not send it."""
+    """`Arrivals.flat` of the records that are sent with it."""
 
 
 def load_segment_times(files: PartitionFiles) -> SegmentTimes | None:

@@ -13,7 +13,7 @@ from tests.fixtures.registries import CLUSTER, Registries, controller_of, create
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import zookeeper_client
 
-LAST_RELEASE = "0.13.0+level13"
+LAST_RELEASE = "0.14.0+level14"
 
 
 @pytest.fixture
@@ -42,9 +42,9 @@ def test_a_new_cluster_has_the_highest_level(world):
 
 
 def test_the_first_start_waits_for_older_brokers_to_stop(world, client):
-    older = world.open(2, software_version="0.12.0+level12")
+    older = world.open(2, software_version="0.13.0+level13")
     store_level(client, 1)
-    with pytest.raises(RegistryRefused, match=r"cannot start .* 0\.12\.0: 2") as refused:
+    with pytest.raises(RegistryRefused, match=r"cannot start .* 0\.13\.0: 2") as refused:
         world.open(1)
     assert "killed counts until its ZooKeeper session expires" in refused.value.hint
     assert stored_level(client) == 1
@@ -77,14 +77,14 @@ def test_the_highest_level_waits_for_the_last_replica_holder(world, client):
     store_level(client, OLDEST_PEER_LEVEL)
     new = controller_of(world.open(1, software_version=REGISTERED_VERSION))
     old = world.open(2, software_version=LAST_RELEASE)
-    with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.13\.0: 2"):
+    with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.14\.0: 2"):
         new.require_feature_level("test")
 
     create(topic("orders", replicas=(1, 2)), new, old)
     until(lambda: len(new.membership().brokers) == 2)
     old.close()
     until(lambda: len(new.membership().brokers) == 1)
-    with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.13\.0: 2"):
+    with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.14\.0: 2"):
         new.require_feature_level("test")
     assert stored_level(client) == OLDEST_PEER_LEVEL
 
@@ -101,7 +101,7 @@ def test_a_level_that_zookeeper_has_lost_is_published_at_start(world, client):
     cache = RegistryCache(world.directories[1])
     cache.save(msgspec.structs.replace(cache.load(CLUSTER), feature_level=FEATURE_LEVEL))
     old = world.open(2, software_version=LAST_RELEASE)
-    with pytest.raises(RegistryRefused, match=r"0\.13\.0: 2"):
+    with pytest.raises(RegistryRefused, match=r"0\.14\.0: 2"):
         world.open(1)
     old.close()
     upgraded = world.open(2, software_version=REGISTERED_VERSION)

@@ -24,6 +24,7 @@ COMMITS = {
     "0.11.0": "acc184d0",
     "0.12.0": "349fa814",
     "0.13.0": "ad2e319c",
+    "0.14.0": "c40ee18c",
 }
 OLDEST_BROKER = "{}.{}.0".format(*releases.OLDEST_BROKER)
 OLDEST_CLIENT = "{}.{}.0".format(*releases.OLDEST_CLIENT)

@@ -19,6 +19,7 @@ from tests.compat import (
     level_11_data,
     level_12_data,
     level_13_data,
+    level_14_data,
     sample_data,
 )
 from tests.fixtures.broker import InProcessBroker
@@ -43,6 +44,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_11_0", [level_11_data]),
         ("0_12_0", [level_12_data]),
         ("0_13_0", [level_13_data]),
+        ("0_14_0", [level_14_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):

@@ -9,8 +9,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, RinglogError, UnsupportedVersion
-from ringlog.client.errors import InvalidConfig
+from ringlog.client import Admin, BatchProducer, Consumer, UnsupportedVersion
 from ringlog.registry.features import FEATURE_LEVEL, OLDEST_PEER_LEVEL
 from ringlog.tools.launch.broker_process import BrokerFailed, BrokerProcess
 from ringlog.tools.launch.local_cluster import LocalCluster
@@ -257,7 +256,7 @@ def test_an_older_client_is_refused(release, tmp_path):
     assert f"only with clients of {OLDEST_CLIENT} and later" in " ".join(done.stderr.split())
 
 
-@of_releases("0.1.0", "0.12.0")
+@of_releases("0.1.0", "0.13.0")
 def test_an_older_broker_is_refused(release, tmp_path):
     with (
         running(release, tmp_path / "old") as broker,
@@ -267,11 +266,11 @@ def test_an_older_broker_is_refused(release, tmp_path):
         admin.list_topics()
 
 
-@of_releases("0.12.0")
+@of_releases("0.13.0")
 def test_a_broker_does_not_start_beside_an_older_release(release, zookeeper, tmp_path):
     code = Installations(tmp_path, release)
     with LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=code.programs) as cluster:
-        with pytest.raises(BrokerFailed, match=r"release 0\.12\.0: 2, 3.*stop all brokers"):
+        with pytest.raises(BrokerFailed, match=r"release 0\.13\.0: 2, 3.*stop all brokers"):
             code.restart(cluster, 1, ROOT)
         code.install(1, release)
         cluster.start_broker(1)  # the refused start has changed nothing
@@ -294,39 +293,14 @@ def test_a_pause_survives_a_rollback_to_the_last_release(release, tmp_path):
         assert admin.describe_group("g").pause == pause
 
 
-def test_the_last_release_gets_no_rate_and_a_rate_rules_out_a_rollback(release, tmp_path):
+def test_a_rate_survives_a_rollback_to_the_last_release(release, tmp_path):
     with running(release, tmp_path) as broker, Admin(broker.address) as admin:
         admin.create_topic("t", partitions=1)
-        with pytest.raises(UnsupportedVersion, match="cannot enforce a rate"):
-            Consumer("t", bootstrap_servers=broker.address, group_id="g", rate="5/s")
-        with pytest.raises(UnsupportedVersion, match="cannot enforce a rate"):
-            admin.alter_group("g", rate="5/s")
-    with running(ROOT, tmp_path) as broker, Admin(broker.address) as admin:
-        admin.alter_group("g", max_attempts=7)
-    with running(release, tmp_path) as broker, Admin(broker.address) as admin:
-        assert admin.describe_group("g").settings["max_attempts"] == 7
+        admin.reset_group("g", "t", "earliest", create=True)
     with running(ROOT, tmp_path) as broker, Admin(broker.address) as admin:
         admin.alter_group("g", rate="5/s")
+    with running(release, tmp_path) as broker, Admin(broker.address) as admin:
         assert admin.describe_group("g").settings["rate"] == "5/s"
-    with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
-        BrokerProcess(tmp_path, program=python(release, RUN_CLI)).start()
-
-
-def test_a_rate_is_refused_while_a_broker_runs_the_last_release(release, zookeeper, tmp_path):
-    code = Installations(tmp_path, release)
-    with LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=code.programs) as cluster:
-        *upgraded, last = code
-        for broker_id in upgraded:
-            code.restart(cluster, broker_id, ROOT)
-        with Admin(cluster.addresses) as admin:
-            admin.create_topic("t", partitions=1)
-            admin.reset_group("g", "t", "earliest", create=True)
-            with pytest.raises(RinglogError, match=r"cannot (enforce|give a group) a rate"):
-                admin.alter_group("g", rate="5/s")
-            code.restart(cluster, last, ROOT)
-            settings = {"group_id": "h", "bootstrap_servers": cluster.addresses, "rate": "5/s"}
-            with Consumer("t", **settings) as consumer:
-                assert consumer.group_settings()["rate"] == "5/s"
 
 
 def test_the_last_release_does_not_start_on_new_data(release, zookeeper, tmp_path):
@@ -340,29 +314,3 @@ def test_the_last_release_does_not_start_on_new_data(release, zookeeper, tmp_pat
         pass
     with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
         BrokerProcess(tmp_path / "alone", program=python(release, RUN_CLI)).start()
-
-
-@pytest.mark.parametrize("release", [OLDEST_BROKER], indirect=True)
-def test_the_last_release_cannot_preview_a_setting_so_the_worst_is_assumed(release, tmp_path):
-    broker = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
-    broker.start()
-    try:
-        clients.make_topic(broker.address, "t", 3)
-        with Admin(broker.address) as admin:
-            with pytest.raises(UnsupportedVersion):
-                admin.preview_alter("t", {"retention.ms": "30d"})
-            admin.alter_topic("t", {"retention.ms": "30d"})
-            admin.reset_group("g", "t", "earliest", create=True)
-            admin.alter_topic("t", {"max.message.bytes": "1MiB"})
-            admin.alter_topic("t", {"retention.ms": "20d", "retention.bytes": "1GB"})
-            admin.alter_topic("t", {"retention.ms": -1, "retention.bytes": None})
-            for change in (
-                {"retention.ms": 1},
-                {"retention.bytes": 1},
-                {"cleanup.policy": "compact"},
-            ):
-                with pytest.raises(InvalidConfig, match=r"g \(up to 3\).* cannot tell"):
-                    admin.alter_topic("t", change)
-            admin.alter_topic("t", {"retention.ms": 1}, accept_loss=True)
-    finally:
-        broker.stop()

@@ -327,7 +327,7 @@ class GroupAltered(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=6
     outputs: tuple[str, ...] | None = None
     """Replaces `Group.outputs`, unless it is None."""
     new_outputs: tuple[NewOutputs, ...] | None = None
-    """Replaces `Group.new_outputs`, unless it is None. Release 0.13.0 ignores it."""
+    """Replaces `Group.new_outputs`, unless it is None."""
 
 
 class GroupEmptied(

@@ -46,7 +46,6 @@ from ringlog.client.protocol.groups import (
     Hanging,
     PartitionSet,
 )
-from ringlog.client.protocol.rates import rate_unsupported
 from ringlog.client.runtime.backoff import Backoff
 
 log = logging.getLogger("ringlog.client")
@@ -442,10 +441,6 @@ class Member:
         if self.state is MemberState.LEAVING:
             if number == self._leave_heartbeat:
                 self._finish_leaving()
-            return
-        if self._settings.rate and answer.settings.rate is None:
-            self.state = MemberState.IN  # the coordinator has admitted it, so it must leave
-            self._on_error(number, None, rate_unsupported(self.group_id), now_ms)
             return
         if topics is not None:
             self._note_accepted(topics)

@@ -12,7 +12,7 @@ VERSIONS = {
 
 
 @pytest.mark.parametrize(
-    ("peer", "refused", "oldest"), [("client", "0.10.0", "0.11.0"), ("broker", "0.12.0", "0.13.0")]
+    ("peer", "refused", "oldest"), [("client", "0.10.0", "0.11.0"), ("broker", "0.13.0", "0.14.0")]
 )
 def test_only_a_release_before_the_oldest_peer_is_refused(
     peer, refused, oldest, tmp_path, monkeypatch

@@ -402,8 +402,8 @@ def test_old_registry_file_stays_renamed_after_a_power_cut(disk: SimulatedDisk) 
 def test_directory_is_adopted_only_if_all_brokers_support_its_level(disk) -> None:
     write_state(disk.directory(), FILE_NAME, RegistryState(), format=FEATURE_LEVEL)
     cluster = Cluster()
-    cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version="0.13.0+level13"),)
-    with pytest.raises(RegistryRefused, match=r"cannot adopt .* release 0\.13\.0: 2"):
+    cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version="0.14.0+level14"),)
+    with pytest.raises(RegistryRefused, match=r"cannot adopt .* release 0\.14\.0: 2"):
         run(disk.directory(), cluster)
     cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version=REGISTERED_VERSION),)
     assert run(disk.directory(), cluster).identity.registry is RegistryKind.ZOOKEEPER
