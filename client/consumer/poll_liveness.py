@@ -5,6 +5,7 @@
     has ended             another thread polls                stays
     has ended             acks arrive, or time remains        stays
     has ended             nothing for `ack_timeout_ms`        leaves, reporting a failure
+    had an error in `run` nothing for `ack_timeout_ms`        stays, but gives up its partitions
 
 - With `ack_policy="commit"`, the time is `max_processing_ms`. It also applies to a live thread that
   holds unacknowledged records, except in `run`, whose handlers have limits of their own.
@@ -33,7 +34,7 @@ from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.ack_timeout import latest_deadline_ms
 from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
-from ringlog.client.group.failure_reasons import text_of, traceback_of
+from ringlog.client.group.failure_reasons import sendable, text_of, traceback_of
 from ringlog.client.group.failures.causes import OUTAGES, Cause, diagnose
 from ringlog.client.group.failures.failed_call import (
     GROUP_BACKOFF,
@@ -41,10 +42,13 @@ from ringlog.client.group.failures.failed_call import (
     Source,
     is_last_attempt,
 )
+from ringlog.client.group.failures.hints import RUN_ERROR_HINT
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import MAX_ATTEMPTS
+from ringlog.client.group.watchdog import return_leases
 from ringlog.client.network import shutdown
 from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.protocol.groups import Hanging
 from ringlog.client.record import Record
 from ringlog.client.runtime.green import has_ended
 
@@ -99,6 +103,8 @@ class PollLiveness:
     def __enter__(self) -> None:
         thread = threading.current_thread()
         self._polling.append(thread)
+        if self._core.member.run_error:
+            self.on_reading()
         has_left = self._was_busy or self._core.member.is_abandoned
         if has_left or (not self.is_last(thread) and self._has_ended):
             with self._agent.changed:
@@ -121,6 +127,31 @@ class PollLiveness:
             if (task := self.current_task()) is not None:
                 self._last_task = weakref.ref(task)
 
+    def on_run_failed(self, error: BaseException) -> None:
+        """Log the error that ends a run, since nobody may be waiting for it, and report it."""
+        member = self._core.member
+        why = sendable(f"run() has ended with an error: {text_of(error)}")
+        # The text of ringlog's own errors has the cause and the next step.
+        log.error(
+            "group %s: run() has ended with an error: %s",
+            member.group_id,
+            error if isinstance(error, RinglogError) else text_of(error),
+            exc_info=None if isinstance(error, RinglogError) else error,
+        )
+        with self._agent.changed:
+            if member.is_gone or self._core.backlog.handlers:  # another run may go on
+                return
+            member.set_run_error(why)
+            self._last_poll_ms = monotonic_ms()
+        with contextlib.suppress(RinglogError):  # the client has stopped
+            self._agent.wake()
+
+    def on_reading(self) -> None:
+        """Withdraw the report of a failed run, because the application reads again."""
+        with self._agent.changed:
+            self._core.member.set_run_error("")
+            self._core.member.set_hanging(None)
+
     def is_last(self, thread: threading.Thread) -> bool:
         """Return True if `thread` was the last to poll."""
         return self._last is not None and self._last() is thread
@@ -129,6 +160,11 @@ class PollLiveness:
     def is_caller_last(self) -> bool:
         """Whether the calling thread was the last to poll."""
         return self.is_last(threading.current_thread())
+
+    @property
+    def is_caller_main(self) -> bool:
+        """Whether the caller is the main thread."""
+        return threading.current_thread() is threading.main_thread()
 
     @property
     def is_main_last(self) -> bool:
@@ -208,6 +244,7 @@ class PollLiveness:
         """Leave the group if polling has stopped. Return the time of the next check, or None."""
         core, in_flight = self._core, self._core.in_flight
         why = None if self._uses_short_lived_threads else self.end_reason
+        why = core.member.run_error or why
         time_ms = core.ack_timeout_ms
         if why is None and self._last_task is not None and has_ended(self._last_task()):
             why, time_ms = _TASK_ENDED, max(time_ms, core.max_processing_ms)
@@ -224,7 +261,9 @@ class PollLiveness:
                 until_ms = latest_deadline_ms(in_flight.partitions.values(), time_ms)
             if now_ms < until_ms:
                 return until_ms
-            if why is not None:
+            if core.member.run_error:
+                self._hand_over()
+            elif why is not None:
                 self._abandon_group(why, _HINT)
             elif self._was_busy or any(one.is_in_use for one in core.partitions.values()):
                 self._abandon_group(_TOO_SLOW.format(time_ms), _TOO_SLOW_HINT)
@@ -243,6 +282,15 @@ class PollLiveness:
                 "acknowledgements may be lost: %s"
             )
             log.warning(text, core.member.group_id, error)
+
+    def _hand_over(self) -> None:
+        """Give the work to other members. If this one left, an empty group would report "ok"."""
+        core = self._core
+        if core.member.hanging is None:
+            return_leases(core, self._prefetched, also_delivered=True)
+            core.take_back(self._prefetched.drop(core.partitions.keys()))
+            core.member.set_hanging(Hanging(core.member.run_error, RUN_ERROR_HINT, []))
+            core.in_flight.request_step(sends_acks=True)
 
     def _abandon_group(self, why: str, hint: str) -> None:
         core = self._core

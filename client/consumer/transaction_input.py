@@ -14,7 +14,7 @@ from operator import itemgetter
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.group_operations import Group, all_groups
 from ringlog.client.consumer.handlers.scheduler import handling
-from ringlog.client.errors import InvalidArgument, TransactionAborted, UnusableSetUp
+from ringlog.client.errors import InvalidArgument, TransactionAborted
 from ringlog.client.group.abort_causes import Abort
 from ringlog.client.group.acks.in_flight_blocks import OPEN, OPEN_RUNS, Block
 from ringlog.client.group.redelivery.aborted_transactions import Place, Suspects
@@ -81,7 +81,7 @@ class TransactionInput:
             )
         group = consumer._in_group("ack")  # noqa: SLF001 the same package
         if group.core.in_flight.refuses_acks:
-            raise UnusableSetUp(
+            raise InvalidArgument(
                 "a run with an output acks its records in transactions of its own",
                 hint="return or yield all outputs from the handler",
             )

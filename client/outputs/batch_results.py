@@ -4,7 +4,7 @@ Nothing shows whether a list is in the order of its records. So no result takes 
 and a result that cannot be serialized fails the batch, which is then split.
 """
 
-from ringlog.client.errors import UnusableSetUp
+from ringlog.client.errors import InvalidArgument, UnusableSetUp
 from ringlog.client.outputs.results import Serialized, serialized, takes_input_key
 from ringlog.client.record import Record
 
@@ -30,8 +30,9 @@ def serialized_batch(
     return results
 
 
-def _unpaired(problem: str) -> UnusableSetUp:
-    return UnusableSetUp(
+def _unpaired(problem: str) -> InvalidArgument:
+    """A single record can cause this, as when the handler filters, so it only fails the batch."""
+    return InvalidArgument(
         f"the batch handler {problem}, so it is unknown which record a result is for",
         hint="return one result for each record, in order, with None for no output; or yield "
         "outputs that belong to the whole batch, as Output(value, key=...)",

@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from ringlog.client.errors import RecordTooLarge, UnusableSetUp
+from ringlog.client.errors import InvalidArgument, RecordTooLarge, UnusableSetUp
 from ringlog.client.group.acks.pending_outputs import Row
 from ringlog.client.outputs.queue import OVERHEAD_BYTES
 from ringlog.client.producer.serializers import (
@@ -233,7 +233,7 @@ def rows_of(
     size_bytes = OVERHEAD_BYTES
     for item in result.items if isinstance(result, Yielded) else (result,):
         if item is None and refuses_none:
-            raise UnusableSetUp(
+            raise InvalidArgument(
                 "the handler gave None for a tombstone, which can mean to delete its key from the "
                 "compacted output, or to send nothing",
                 hint="to delete the key, return Output(None), with key=record.key in a batch; to "

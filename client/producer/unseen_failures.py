@@ -7,8 +7,8 @@ handler sent it. Its slot is then in `Batch.seen` or `Batch.seen_in_callbacks`.
 its topic, of which the program has dropped every delivery, so that it can no longer look. A
 delivery keeps its batch alive, so a weak reference to the batch tells that.
 
-A call of a handler keeps its deliveries until they are seen. So abandoned failures are *stray*:
-their record may be acked already. Their error ends `run`, which would otherwise swallow it.
+A call of a handler keeps its deliveries until they are seen. So abandoned failures are *stray*.
+While a call is running, `send` does not raise them: the refused record might be that call's work.
 
 The I/O thread adds failures, any thread takes them, and the garbage collector may report a batch
 at any point. So there is no lock: whoever removes an entry from its dict owns it.
@@ -61,18 +61,19 @@ class UnseenFailures:
 
     def raise_abandoned(self, topic: str) -> None:
         """Raise DeliveryFailed for a topic's abandoned failures, instead of sending a record."""
-        is_in_call = (self._dropped or self._abandoned) and handler_sends.unanswered() is not None
-        if is_in_call and stray_sends.is_undecided(stray_sends.since(0)):
-            return  # a handler's send would end the run before the sender's time is up
         while self._dropped:
             try:
                 self._abandon(self._dropped.popleft())
             except IndexError:  # another thread took the last one
                 break
-        if self._abandoned and (found := self._abandoned.pop(topic, None)):
-            count, error = found
-            cause = f"this record was not sent, because {_describe(count, error, 'earlier ')}"
-            raise stray_sends.ending_run(cause, error, error.hint)
+        if topic not in self._abandoned or handler_sends.is_any_call_running():
+            return
+        if found := self._abandoned.pop(topic, None):
+            count, last = found
+            cause = f"this record was not sent, because {_describe(count, last, 'earlier ')}"
+            error = DeliveryFailed(cause, hint=last.hint)
+            error.__cause__ = own_copy(last)
+            raise error
 
     def take(self, *, spares_running: bool = False) -> DeliveryFailed | None:
         """Return the error for all unseen failures, which then count as seen.

@@ -5,7 +5,8 @@ thread. An ack therefore waits for every such send from before the end of its ca
 
 A stray send that fails blames no record. It is *handled* once its delivery has given the error to
 the program, outside a callback, or a `flush` or `close` of its sender has raised it. Otherwise it
-ends the run after `GRACE_S`, and the records that wait for it stay in the group.
+*hits*, after `GRACE_S`, the records whose calls it overlapped (see `failures.stray_hits`). A call
+overlaps the sends whose numbers are in the range from `COUNT` at its start to `COUNT` at its end.
 
 Sends are kept by batch and numbered, so that their cost does not depend on the number of workers.
 Any thread may call these functions.
@@ -24,7 +25,8 @@ GRACE_S = 5.0
 CHECK_S = 0.01
 """How often a waiting ack looks whether a failure has been handled."""
 MAX_FAILED = 256
-"""The number of failed batches that are remembered. A single unhandled failure ends the run."""
+"""The number of failed batches that are remembered. A single failure is enough to hit a call."""
+ALL = range(sys.maxsize)
 
 _HINT = (
     "for a handler's work in a pool, write pool.submit(contextvars.copy_context().run, function, "
@@ -41,7 +43,7 @@ class Batch(Protocol):
     done: bool
     error: RinglogError | None
     seen: set[int]
-    stray_slots: dict[int, object] | None
+    stray_slots: dict[int, tuple[object, int]] | None
     """The `slots` of its open `Strays`, to which the compiled `send` adds by itself."""
     last_stray: int
     """The number of its latest stray send."""
@@ -68,8 +70,8 @@ class Strays:
     def __init__(self, batch: Batch, producer: object) -> None:
         self.batch: Batch | None = batch
         """None once it is retired, because a batch that is kept cannot count as abandoned."""
-        self.slots: dict[int, object] = {}
-        """The `sender` of each."""
+        self.slots: dict[int, tuple[object, int]] = {}
+        """The `sender` of each, and its number, which is `COUNT` from before it."""
         self.producer = weakref.ref(producer)
         self.thread = threading.get_ident()
         self.seen = batch.seen
@@ -83,15 +85,20 @@ class Strays:
         batch = self.batch
         return self._last if batch is None else batch.last_stray
 
-    def unhandled(self) -> dict[int, RinglogError]:
-        """Return the errors that the program has not handled yet, by slot."""
+    @property
+    def is_in_grace(self) -> bool:
+        """Whether the batch has failed, and the program still has time to handle that."""
+        return monotonic() < self._failed_s + GRACE_S
+
+    def unhandled(self, numbers: range = ALL) -> dict[int, RinglogError]:
+        """Return the errors of these sends that the program has not handled yet, by slot."""
         if (batch := self.batch) is not None and batch.done:
             self.retire(batch)
-        return {slot: one for slot, one in self._errors.copy().items() if slot not in self.seen}
-
-    def is_undecided(self) -> bool:
-        """Return True if a send has failed, and the program still has time to handle that."""
-        return bool(self.unhandled()) and monotonic() < self._failed_s + GRACE_S
+        return {
+            slot: error
+            for slot, error in self._errors.copy().items()
+            if slot not in self.seen and self.slots[slot][1] in numbers
+        }
 
     def retire(self, batch: Batch) -> None:
         """Keep only the errors of the batch, which has completed."""
@@ -129,7 +136,7 @@ def note(batch: Batch, index: int, producer: object) -> None:
     """Note a stray send."""
     strays = _open.get(batch) or _add(batch, producer)
     batch.stray_slots = strays.slots
-    strays.slots[index] = sender()
+    strays.slots[index] = sender(), COUNT[0]
     COUNT[0] += 1  # atomic section, with the next line (see `client.producer.batching.batch`)
     batch.last_stray = COUNT[0]
     if batch.done:  # another thread may have retired it without this slot
@@ -149,7 +156,7 @@ def _prune() -> None:
         if batch.done:
             strays.retire(batch)
     for strays in _failed.copy():
-        if not strays.unhandled():
+        if strays.is_in_grace and not strays.unhandled():
             _failed.pop(strays, None)
     for strays in list(_failed)[:-MAX_FAILED]:
         _failed.pop(strays, None)
@@ -169,30 +176,29 @@ def pending(strays: list[Strays]) -> list[Batch]:
     return [batch for batch in batches if batch is not None and not batch.done]
 
 
-def is_undecided(strays: list[Strays]) -> bool:
+def is_undecided(strays: list[Strays], numbers: range) -> bool:
     """Return True if the program still has time to handle a failure among these sends."""
-    return any(map(Strays.is_undecided, strays))
+    return any(one.unhandled(numbers) and one.is_in_grace for one in strays)
 
 
-def first_error(strays: list[Strays]) -> DeliveryFailed | None:
-    """Return the error with which the run must end, if a failure has not been handled."""
+def hit(strays: list[Strays], numbers: range) -> DeliveryFailed | None:
+    """Return the error for a call that overlapped these sends, if a failure is not handled."""
     for one in strays:
-        for error in one.unhandled().values():
-            return ending_run(
-                f"a send outside any call of the handler has failed, and may be the work of a "
-                f"record; the waiting records stay in the group; last error: {error.cause}",
-                error,
-                _HINT,
+        for last in one.unhandled(numbers).values():
+            error = DeliveryFailed(
+                "a send outside any call of the handler has failed, and may be the work of this "
+                f"record: {last.cause}",
+                hint=_HINT,
             )
+            error._is_stray = True  # noqa: SLF001 not for users
+            error.__cause__ = own_copy(last)
+            return error
     return None
 
 
-def ending_run(cause: str, last: RinglogError, hint: str) -> DeliveryFailed:
-    """Build the error for failed sends that no call of a handler answers for."""
-    error = DeliveryFailed(cause, hint=hint)
-    error._is_stray = True  # noqa: SLF001 not for users
-    error.__cause__ = own_copy(last)
-    return error
+def is_hit(error: object) -> bool:
+    """Return True for an error from `hit`."""
+    return isinstance(error, DeliveryFailed) and error._is_stray  # noqa: SLF001 as above
 
 
 def take_own(producer: object) -> list[RinglogError]:
@@ -201,7 +207,7 @@ def take_own(producer: object) -> list[RinglogError]:
     for strays in since(0):
         if strays.producer() is producer:
             for slot, error in strays.unhandled().items():
-                if strays.slots[slot] == sender():
+                if strays.slots[slot][0] == sender():
                     strays.seen.add(slot)
                     errors.append(error)
     return errors

@@ -7,14 +7,12 @@ from types import AsyncGeneratorType, GeneratorType
 
 from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, Turn
 from ringlog.client.decisions import RejectRecord, decision_in
-from ringlog.client.errors import DeliveryFailed
 from ringlog.client.fetch.parsed_values import without_value
 from ringlog.client.group.acks.held_acks import MAX_HELD, Acknowledger
 from ringlog.client.group.failures.allowances import Kind
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
 from ringlog.client.runtime import handler_sends, stray_sends
-from ringlog.client.runtime.handler_context import ends_run
 from ringlog.client.runtime.handler_sends import Sent
 
 
@@ -28,6 +26,7 @@ class CallEnds:
     def __init__(self, consumer: Acknowledger, turn: Turn, scheduler: HandlerScheduler) -> None:
         self.consumer = consumer
         self._scheduler = scheduler
+        self._hits = turn.core.failures.stray_hits
         self._changed = scheduler.changed
         self._core = turn.core
         self._held = turn.core.held_acks
@@ -44,6 +43,15 @@ class CallEnds:
         """Not empty from this worker's first send on."""
         self.has_held = self._held.is_used
         """While this and `first_sends` are empty, a handler's record can be acked at once."""
+
+    @property
+    def has_running_calls(self) -> bool:
+        """Whether any worker of this consumer is calling the handler."""
+        return self._scheduler.busy > 0
+
+    def note_start(self) -> None:
+        """Note that a call begins, which overlaps none of the stray sends so far."""
+        self._call.strays_at_start = stray_sends.COUNT[0]
 
     def on_job_taken(self) -> None:
         """Forget the failures so far, or a retry would seem to have overtaken itself.
@@ -93,15 +101,20 @@ class CallEnds:
     def _must_confirm(self, record: Record) -> bool:
         """Return True if the failure policy needs the outcome of this call before the next."""
         core = self._core
-        return record.attempt > 1 or self._holds_none or core.pacing.is_active
+        is_watched = core.pacing.is_active or self._hits.is_suspect(record)
+        return record.attempt > 1 or self._holds_none or is_watched
 
     def ack(self, record: Record) -> bool:
         """Ack a successful call's record once its sends are stored. False means too late."""
         failures = self._failures
         count = stray_sends.COUNT[0]  # first, so that a send in between is left to the next call
         strays = stray_sends.since(self._call.strays_before)
+        numbers = self._call.overlapped(count)
         sent = self._end_call()
         core = self._core
+        if self._hits.is_suspect(record):
+            with self._changed:
+                self._hits.on_tried(record)
         has_new_failure = failures != self._failures
         if self._holds_none:
             return self.consumer.ack(record)
@@ -117,7 +130,7 @@ class CallEnds:
         is_open = core.in_flight.is_still_open(record)
         if is_open:
             self._pass_strays(count)
-            self._held.hold(self, without_value(record), sent, strays, failures)
+            self._held.hold(self, without_value(record), sent, strays, numbers, failures)
         return is_open
 
     def spares_retry(self, record: Record) -> bool:
@@ -140,19 +153,6 @@ class CallEnds:
             if is_taken:
                 self._changed.notify_all()
         return is_taken
-
-    def take_back_if_send_is_lost(self, record: Record, error: DeliveryFailed | None) -> bool:
-        """End the run with `error`, if any. Take a record back if the run ends for a stray send."""
-        scheduler = self._scheduler
-        with self._changed:
-            if error is None and (scheduler.error is None or not ends_run(scheduler.error)):
-                return False
-            # Any thread may be here, but only the caller of `run` may wake tasks with `end`.
-            scheduler.error = scheduler.error or error
-            scheduler.is_over = True
-            scheduler.take_back(record)
-            self._changed.notify_all()
-        return True
 
     def on_failed(self, error: BaseException | None = None) -> None:
         """End a call whose record is not acked."""

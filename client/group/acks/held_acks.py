@@ -9,7 +9,7 @@ group delivers them again after the retry. If the record's output was refused as
 would very likely fail too. So it is dead-lettered at once, and those calls are not repeated.
 
 A call also waits for other threads' sends (see `stray_sends`). If the program does not handle the
-failure of such a send in time, the run ends, and every held record is taken back.
+failure of such a send in time, the records whose calls overlapped it are nacked with a *hit*.
 """
 
 import threading
@@ -17,7 +17,7 @@ from collections import deque
 from functools import partial
 from typing import Protocol
 
-from ringlog.client.errors import DeliveryFailed, RinglogError, own_copy
+from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.group.failure_reasons import Reason
 from ringlog.client.group.failures.causes import Cause, cause_of
 from ringlog.client.health import Health
@@ -60,9 +60,6 @@ class Owner(Protocol):
     def take_back_if_overtaking(self, record: Record, /) -> bool:
         """Take a record back if it must follow the retry of an older one, and say so."""
 
-    def take_back_if_send_is_lost(self, record: Record, error: DeliveryFailed | None, /) -> bool:
-        """End the run with `error`, if any. Take a record back if the run ends for a stray send."""
-
 
 class HeldAcks:
     """The finished calls of one consumer that are not answered yet, oldest first. Thread-safe.
@@ -71,8 +68,8 @@ class HeldAcks:
     """
 
     def __init__(self) -> None:
-        self.calls: deque[tuple[Record, list[Sent], list[Strays], int]] = deque()
-        """Each with the value of `failures` from before the call."""
+        self.calls: deque[tuple[Record, list[Sent], list[Strays], range, int]] = deque()
+        """Each with the stray sends' numbers that it overlapped, and `failures` from before it."""
         self.failures = 0
         """The number of calls that have failed while they were held."""
         self.failing: Record | None = None
@@ -85,12 +82,18 @@ class HeldAcks:
         self._has_timer = False
 
     def hold(
-        self, owner: Owner, record: Record, sent: list[Sent], strays: list[Strays], failures: int
+        self,
+        owner: Owner,
+        record: Record,
+        sent: list[Sent],
+        strays: list[Strays],
+        numbers: range,
+        failures: int,
     ) -> None:
         """Answer a record once its deliveries, and the calls before it, have ended."""
         if not self.is_used:
             self.is_used.append(True)
-        self.calls.append((record, sent, strays, failures))
+        self.calls.append((record, sent, strays, numbers, failures))
         is_pending = False
         batches = [one.batch for one in sent]
         if strays:
@@ -111,7 +114,7 @@ class HeldAcks:
         ack = owner.consumer.ack
         with self._releasing:
             while calls:
-                record, sent, strays, failures = calls[0]
+                record, sent, strays, numbers, failures = calls[0]
                 may_have_failed = False
                 for one in sent:
                     batch = one.batch
@@ -119,36 +122,35 @@ class HeldAcks:
                         return
                     if batch.error is not None or batch.parts:
                         may_have_failed = True
-                if strays and self._must_wait(owner, strays):
+                if strays and self._must_wait(owner, strays, numbers):
                     return
                 try:
-                    lost = stray_sends.first_error(strays) if strays else None
-                    is_suspect = lost is not None or failures != self.failures
-                    if is_suspect and owner.take_back_if_send_is_lost(record, lost):
-                        mark_seen(sent)  # the record's next delivery sends them again
-                        self.failures += 1
-                    elif may_have_failed and (errors := errors_of(sent)):
+                    if may_have_failed and (errors := errors_of(sent)):
                         mark_seen(sent)
                         bad = [one for one in errors if cause_of(one, ()) is Cause.BAD_DATA]
                         is_final = bool(bad) and owner.spares_retry(record)
                         self._fail(owner, record, (bad or errors)[0], is_final=is_final)
-                    elif failures == self.failures or not owner.take_back_if_overtaking(record):
+                    elif failures != self.failures and owner.take_back_if_overtaking(record):
+                        pass
+                    elif strays and (hit := stray_sends.hit(strays, numbers)):
+                        self._fail(owner, record, hit, is_final=False)
+                    else:
                         ack(record)
                 finally:
                     self.failing = None
                     # Only now, because a worker that finds the queue empty acks at once.
                     calls.popleft()
 
-    def _must_wait(self, owner: Owner, strays: list[Strays]) -> bool:
+    def _must_wait(self, owner: Owner, strays: list[Strays], numbers: range) -> bool:
         if stray_sends.pending(strays):
             return True
-        is_undecided = stray_sends.is_undecided(strays)
+        is_undecided = stray_sends.is_undecided(strays, numbers)
         if is_undecided and not self._has_timer:  # no batch will call `_release` for this
             timer = threading.Timer(stray_sends.CHECK_S, self._on_timer, (owner,))
             timer.daemon = True
             try:
                 timer.start()
-            except RuntimeError:  # there is no thread to wait with, so the run ends now
+            except RuntimeError:  # there is no thread to wait with, so the time is up
                 return False
             self._has_timer = True
         return is_undecided
@@ -169,7 +171,7 @@ class HeldAcks:
     def oldest_pending(self) -> Batch | None:
         """Return the batch that the oldest call waits for."""
         try:
-            _, sent, strays, _ = self.calls[0]
+            _, sent, strays, *_ = self.calls[0]
         except IndexError:
             return None
         return next(iter(pending(sent, strays)), None)

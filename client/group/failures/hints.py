@@ -8,6 +8,8 @@ PAUSE_HINT = (
 )
 """A long run of bad records looks like an outage, so this covers both."""
 
+RUN_ERROR_HINT = "see the error in the consumer's log, and restart it or call run() again"
+
 FAILING_HINT = (
     "if a release or a dependency is at fault, fix it, and redrive any dead letters; to give up "
     "records that wait, run ringlog group resume GROUP"

@@ -146,6 +146,8 @@ class Member:
     """Why all of the consumer's calls wait after failures, or empty. Sent with each heartbeat."""
     failing = ""
     """The same for a row of dead letters. It can change often, so it hastens no heartbeat."""
+    run_error = ""
+    """Says why the last `run` has ended, if that was an error and nothing has read since."""
     group_pause = ""
     """Describes an operator's pause of the group. Empty if there is none."""
     group_paused_ms = 0
@@ -290,6 +292,11 @@ class Member:
         """Report that all calls wait after failures or, with an empty string, the end of that."""
         self._has_changes |= why != self.paused
         self.paused = why
+
+    def set_run_error(self, why: str) -> None:
+        """Report that `run` has ended with an error or, with an empty string, that it is over."""
+        self._has_changes |= why != self.run_error
+        self.run_error = why
 
     def note_outputs(self, topics: Iterable[str]) -> None:
         """Report the topics to which a handler's results have been written."""
@@ -574,7 +581,7 @@ class Member:
             self._partition_sets() if is_joining or self._has_changes else None,
             hanging=self.hanging,
             paused=self.paused,
-            failing=self.failing,
+            failing=self.run_error or self.failing,
             outputs=self._outputs,
             calls=self._calls,
             release=self.application_release,

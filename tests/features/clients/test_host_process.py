@@ -36,7 +36,7 @@ def print_changes(before):
 """
 CONSUMERS = """
 before = snapshot()
-from ringlog.client import *
+from ringlog.client import Admin, AsyncAdmin, AsyncConsumer, Consumer, Output
 
 def settings(group_id):
     return {"bootstrap_servers": sys.argv[1], "group_id": group_id}
@@ -68,7 +68,7 @@ child.start()
 child.join()
 work()
 """
-WRAPPED = ["os._exit", "signal.raise_signal"]
+WRAPPED = ["signal.raise_signal"]
 
 
 def changes(program, broker):
@@ -92,16 +92,42 @@ def test_producers_install_the_listed_hooks_and_the_last_gives_the_signals_back(
     assert changes(PRODUCERS, broker) == [in_worker, WRAPPED, WRAPPED, WRAPPED]
 
 
+@pytest.mark.parametrize("kind", ["BatchProducer", "AsyncBatchProducer"])
+def test_importing_a_producer_wraps_only_the_exit(broker, kind):
+    program = f"before = snapshot()\nfrom ringlog import {kind}\nprint_changes(before)"
+    assert changes(program, broker) == [["os._exit"]]
+
+
+EXIT_OF_MAIN = """
+import os, sys
+from ringlog.client import BatchProducer
+
+def main():
+    global producer
+    producer = BatchProducer(sys.argv[1], linger_ms=60_000)
+    producer.send("t", b"")
+    return 0
+
+os._exit(main())
+"""
+
+
+def test_an_exit_that_was_looked_up_before_the_first_producer_delivers(broker):
+    make_topic(broker.address, "t")
+    ended = run_program(EXIT_OF_MAIN, broker.address)
+    assert (ended.returncode, stored(broker)) == (0, 1), ended.stderr
+
+
 IMPORTED_EXIT = """
 import importlib.util, sys
 from os import _exit
-from ringlog.client import BatchProducer
 
 spec = importlib.util.find_spec("this")  # it prints when it is loaded
 spec.loader = importlib.util.LazyLoader(spec.loader)
 sys.modules["this"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(sys.modules["this"])
 sys.modules["blocked"] = None
+from ringlog.client import BatchProducer
 
 producer = BatchProducer(sys.argv[1], linger_ms=60_000)
 producer.send("t", b"")

@@ -40,7 +40,7 @@ from sentry_sdk.transport import Transport
 
 class Noting(Transport):
     def capture_envelope(self, envelope):
-        if event := envelope.get_event():
+        if (event := envelope.get_event()) and "exception" in event:
             note("events", event["exception"]["values"][-1]["type"] + ":" + event["user"]["id"])
 
 sentry_sdk.init(
@@ -54,8 +54,12 @@ def book(order: dict):
 """
 
 
+def is_end(entry):
+    return "run() has ended" in entry.getMessage()
+
+
 def dead_letter_entries(caplog):
-    return [one for one in caplog.records if "dead letter" in one.getMessage()]
+    return [one for one in caplog.records if "dead letter" in one.getMessage() and not is_end(one)]
 
 
 def run(clients, broker, handle, method="run", records=1, **settings):

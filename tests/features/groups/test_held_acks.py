@@ -6,8 +6,8 @@ import signal
 import threading
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext, suppress
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 
@@ -173,17 +173,17 @@ def test_after_the_handlers_own_ack_a_failed_send_raises_in_the_producer(broker,
 FORMS = pytest.mark.parametrize("form", ["run", "threads", "batches", "asyncio", "idempotent"])
 
 
-def run_as(form, broker, handle):
+def run_as(form, broker, handle, **settings):
     async def main():
         async def call(record):
             handle(record)
 
-        async with AsyncConsumer("in", **settings_of(broker)) as consumer:
+        async with AsyncConsumer("in", **settings_of(broker, **settings)) as consumer:
             await consumer.run(call, until_end=True)
 
     if form == "asyncio":
         return asyncio.run(main())
-    with Consumer("in", **settings_of(broker)) as consumer:
+    with Consumer("in", **settings_of(broker, **settings)) as consumer:
         if form == "batches":
             return consumer.run_batches(lambda batch: list(map(handle, batch)), 4, until_end=True)
         if form == "idempotent":
@@ -196,30 +196,95 @@ def short_grace(monkeypatch):
     monkeypatch.setattr(stray_sends, "GRACE_S", 0.2)
 
 
-def assert_ends_run(form, broker, admin, producer, handle):
-    """The send for offset 5 fails."""
-    with pytest.raises(DeliveryFailed, match="outside any call") as caught:
-        run_as(form, broker, handle)
-    assert "copy_context().run" in caught.value.hint
-    assert "raise_on_failure=False" in caught.value.hint
+def assert_repeats(form, broker, admin, producer, send):
+    """Record 5 is hit once, when its first call has `send` fail in another thread."""
+    calls = []
+
+    def handle(record):
+        calls.append(record)
+        if record.offset == 5 and [one.offset for one in calls].count(5) == 1:
+            send()
+
+    run_as(form, broker, handle)
     with suppress(DeliveryFailed):
         producer.flush()
-    again = []
-    run_as("run", broker, again.append)
-    assert 5 in [one.offset for one in again]
-    assert {one.attempt for one in again} == {1}
+    counts = Counter(one.offset for one in calls)
+    assert (counts[5], set(counts)) == (2, set(range(20)))
+    if form not in {"threads", "batches"}:
+        assert counts.total() == 21
+    assert {one.attempt for one in calls} == {1}
     assert admin.count_dead_letters("in", "g") == 0
 
 
 @FORMS
 @pytest.mark.usefixtures("short_grace")
-def test_an_unhandled_failure_of_another_thread_ends_the_run(broker, admin, producer, form):
-    def forward(record):
-        if record.offset == 5:
-            pool.submit(producer.send, "out", TOO_LARGE).result()
+def test_an_unhandled_failure_of_another_thread_repeats_the_call(
+    broker, admin, producer, form, caplog
+):
+    def send():
+        pool.submit(producer.send, "out", TOO_LARGE).result()
 
     with ThreadPoolExecutor() as pool:
-        assert_ends_run(form, broker, admin, producer, forward)
+        assert_repeats(form, broker, admin, producer, send)
+    assert "copy_context().run" in caplog.text
+    assert "raise_on_failure=False" in caplog.text
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+@FORMS
+@pytest.mark.usefixtures("short_grace")
+def test_only_the_record_whose_pool_always_fails_becomes_a_dead_letter(
+    broker, admin, producer, form, mode
+):
+    def forward(record):
+        # The handler does not look at the future, so a `send` that raised would lose its record.
+        wait([pool.submit(producer.send, "out", TOO_LARGE if record.offset == 9 else b"1")])
+        time.sleep(0.01)  # so that the calls of several threads overlap
+        attempts[record.offset] = record.attempt
+
+    attempts = {}
+    with ThreadPoolExecutor() as pool:
+        run_as(form, broker, forward, group_mode=mode, max_attempts=2)
+    with pytest.raises(DeliveryFailed):  # the sends may have been another thread's after all
+        producer.flush()
+    assert [one.offset for one in admin.list_dead_letters("in", "g")] == [9]
+    assert attempts == dict.fromkeys(range(20), 1) | {9: 2}
+    assert len(outputs(broker)) >= 19
+
+
+@pytest.mark.usefixtures("short_grace")
+def test_later_records_of_a_key_follow_the_record_that_is_hit(broker, admin):
+    def forward(record):
+        calls.append(record.offset)
+        if len(calls) == 2:
+            pool.submit(producer.send, "out", TOO_LARGE).result()
+
+    calls = []
+    make_topic(broker.address, "in")
+    with ThreadPoolExecutor() as pool, BatchProducer(broker.address) as producer:
+        producer.send_many("in", [b""] * 4, ["key"] * 4).result()
+        run_as("run", broker, forward)
+        with pytest.raises(DeliveryFailed):
+            producer.flush()
+    assert calls[-3:] == [1, 2, 3]
+    assert calls.count(1) == 2
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_failure_that_overlaps_no_call_changes_nothing(broker, admin, producer, is_batch):
+    calls = []
+    with ThreadPoolExecutor() as pool, Consumer("in", **settings_of(broker)) as consumer:
+        if is_batch:
+            run = pool.submit(consumer.run_batches, calls.extend)
+        else:
+            run = pool.submit(consumer.run, calls.append)
+        until(lambda: len(calls) == 20 and not admin.describe_group("g").lag)
+        until(producer.send("out", TOO_LARGE).done)
+        producer.send("in", b"")
+        until(lambda: len(calls) > 20 and not admin.describe_group("g").lag)
+        assert (len(calls), run.done()) == (21, False)
+    with pytest.raises(DeliveryFailed):
+        producer.flush()
 
 
 @pytest.mark.parametrize("look", ["callback", "handler's flush", "third thread's flush"])
@@ -230,16 +295,15 @@ def test_looks_that_do_not_handle_a_failure(broker, admin, producer, look):
         if look == "callback":
             delivery.add_done_callback(lambda one: one.exception())
 
-    def forward(record):
-        if record.offset == 5:
-            pool.submit(send).result()
-            if look == "handler's flush":
-                producer.flush()
-            elif look == "third thread's flush":
-                assert third.submit(producer.flush).exception()
+    def forward():
+        pool.submit(send).result()
+        if look == "handler's flush":
+            producer.flush()
+        elif look == "third thread's flush":
+            assert third.submit(producer.flush).exception()
 
     with ThreadPoolExecutor(1) as pool, ThreadPoolExecutor(1) as third:
-        assert_ends_run("run", broker, admin, producer, forward)
+        assert_repeats("run", broker, admin, producer, forward)
 
 
 @FORMS
@@ -307,7 +371,8 @@ def test_only_the_flush_of_the_sending_task_counts(broker, producer, is_own_flus
                 await (own.flush() if is_own_flush else asyncio.create_task(own.flush()))
             done.set()
 
-        async def handle(_):
+        async def handle(record):
+            calls.append(record.offset)
             asked.set()
             await done.wait()
 
@@ -319,8 +384,9 @@ def test_only_the_flush_of_the_sending_task_counts(broker, producer, is_own_flus
             await consumer.run(handle, until_end=True)
             await task
 
-    with nullcontext() if is_own_flush else pytest.raises(DeliveryFailed, match="outside any"):
-        asyncio.run(main())
+    calls = []
+    asyncio.run(main())
+    assert calls.count(0) == (1 if is_own_flush else 2)
 
 
 def test_a_pool_with_the_calls_context_fails_its_record(broker, admin, producer):
@@ -408,13 +474,12 @@ def test_records_that_ran_ahead_of_a_failed_send_follow_its_retry_unless_it_is_b
 def test_an_ack_waits_for_the_sends_of_other_threads(broker, admin, producer, frozen, form):
     slow, thaw = frozen
 
-    def forward(record):
-        if record.offset == 5:
-            pool.submit(slow.send, "out", "5", timestamp_ms=YEAR_2200_MS).result()
-            threading.Timer(0.4, thaw).start()
+    def forward():
+        pool.submit(slow.send, "out", "5", timestamp_ms=YEAR_2200_MS).result()
+        threading.Timer(0.4, thaw).start()
 
     with ThreadPoolExecutor() as pool:
-        assert_ends_run(form, broker, admin, slow, forward)
+        assert_repeats(form, broker, admin, slow, forward)
 
 
 def test_without_dead_letters_a_refused_send_drops_no_record(broker, admin):

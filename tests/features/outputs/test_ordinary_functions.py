@@ -72,11 +72,23 @@ def test_a_stage_says_what_becomes_of_a_tombstone(pipeline, kind, answer):
 
 
 @KINDS
-def test_none_for_a_tombstone_ends_the_run(pipeline, kind):
+def test_none_for_a_tombstone_fails_only_that_record(pipeline, kind, caplog):
     with_a_deletion(pipeline)
-    with pytest.raises(InvalidArgument, match=r"(?s)None for a tombstone.*Output\(None\).*iter"):
-        run(pipeline, kind, lambda record: record.value or None, value_deserializer="json")
-    assert None not in [one.value for one in stored(pipeline)]
+    run(pipeline, kind, lambda record: record.value or None, value_deserializer="json")
+    assert [(one.key, one.value) for one in stored(pipeline)] == [(b"a", b"1")]
+    assert caplog.text.count("offset 4 will become a dead letter") == 1
+    assert "return Output(None)" in caplog.text
+
+
+def test_a_record_that_a_batch_handler_leaves_out_fails_alone():
+    def positive(numbers: list[int]):
+        return [one for one in numbers if one > 0]
+
+    result = run_worker(positive, [1, 2, -3, 4], output="positive", batch=5)
+    assert result.outputs == [1, 2, 4]
+    (letter,) = result.dead_letters
+    assert letter.offset == 2
+    assert "returned 0 results for 1 records" in letter.reason
 
 
 def test_a_stage_may_reject_a_tombstone(pipeline):
@@ -94,8 +106,8 @@ def test_run_worker_refuses_the_same():
     def copy(customer: dict | None):
         return customer
 
-    with pytest.raises(InvalidArgument, match="None for a tombstone"):
-        run_worker(copy, [Record(key="a", value={}), Record(key="a")], output="copy")
+    result = run_worker(copy, [Record(key="a", value={}), Record(key="a")], output="copy")
+    assert ["None for a tombstone" in one.reason for one in result.dead_letters] == [True]
     with pytest.raises(InvalidArgument, match="does not say its key"):
         run_worker(lambda values: values, [Record(key="a", value={})], output="copy", batch=5)
 

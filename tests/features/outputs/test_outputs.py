@@ -385,14 +385,21 @@ def test_mistakes_end_the_run_before_any_record_is_used(pipeline):
         consumer.run(str, output="no-such-topic")
     with pytest.raises(InvalidArgument, match="idempotent"):
         consumer.run(idempotent(MemoryStore(), name="n")(str), **options)
-    with pytest.raises(InvalidArgument, match="without its output"):
-        consumer.run(consumer.ack, **options)
     with pytest.raises(InvalidArgument, match="never awaited"):
         consumer.run(lambda record: never_awaited(record), **options)  # noqa: PLW0108 hides it
-    with pytest.raises(InvalidArgument, match="returned 0 results for"):
-        consumer.run_batches(lambda _: [], **options)
     consumer.run(failing_at(), **options)
     assert pipeline.output() == list(range(5))
+
+
+def test_a_handlers_own_ack_fails_only_that_record(pipeline, caplog):
+    def skip_one(record):
+        return consumer.ack(record) if record.value == b"2" else record.value
+
+    pipeline.fill(5)
+    consumer = pipeline.consumer()
+    consumer.run(skip_one, until_end=True, output=pipeline.sink)
+    assert sorted(pipeline.output()) == [0, 1, 3, 4]
+    assert "without its output" in caplog.text
 
 
 def test_deleted_output_topic_ends_the_run_and_uses_no_attempt(pipeline):

@@ -267,6 +267,35 @@ def test_a_service_without_a_lifespan_restarts_until_its_import_connects(databas
     assert database.dead_letters() == 0
 
 
+SLOW_BESIDE_A_DEAD_HOST = """
+from ringlog.tools.cli.worker import dead_connection, running
+dead_connection.FIRST_WAIT_S = 0.2
+running.RESTART_CLOSE_S = 0.2
+note("events", "imported")
+
+def export(number: int):
+    if number:
+        raise BrokenPipeError("the connection is closed")
+    note("events", "began")
+    while not (HERE / "finish").exists():
+        time.sleep(0.02)
+    time.sleep(1)
+    note("events", "ended")
+"""
+
+
+def test_a_restart_for_a_dead_connection_lets_running_calls_end(database):
+    with (database.folder / "shop.py").open("a") as module:
+        module.write(SLOW_BESIDE_A_DEAD_HOST)
+    send(database, 1, 2, 3)
+    with database.worker("export", "--concurrency", "2") as process:
+        logged(process, "running calls end first")
+        (database.folder / "finish").touch()
+        until(lambda: database.lines("events").count("imported") == 2)
+    assert database.lines("events")[:4] == ["imported", "began", "ended", "imported"]
+    assert database.lines("events").count("began") == 1
+
+
 def test_a_drivers_errors_restart_no_worker_that_only_waits_for_its_broker(monkeypatch):
     def health():
         asked.append(True)

@@ -5,7 +5,8 @@ async function blocks its event loop. Neither can be interrupted from outside, s
 without cleaning up. The group treats that as a crash, and finds a record that always causes one.
 
 A worker that makes one call at a time has no spares. It knows which record hangs, so it is left to
-fail that record and restart itself. Any service also restarts itself for a dead connection.
+fail that record and restart itself. Any service also restarts itself for a dead connection. That is
+a guess, so it first starts no more calls, and lets the running calls end.
 """
 
 import asyncio
@@ -15,9 +16,9 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
-from ringlog.client import AsyncConsumer, Consumer
+from ringlog.client import AsyncConsumer, ClientClosed, Consumer
 from ringlog.client.group import processing_limits
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.worker.dead_connection import DeadConnection
@@ -89,15 +90,21 @@ class Watchdog:
     ) -> None:
         # Checks are counted, not timed, so that a process that was suspended gets its grace too.
         failed_checks = 0
+        is_paused = False
         while not self._stopped.wait(CHECK_S):
             self.postpone_hard_exit(consumer)
             connection = self._connection
             # A few bad records can keep a driver's errors going while the connection works.
             is_failing = consumer._has_failing_calls  # noqa: SLF001 health also reports the brokers
-            if connection is not None and connection.is_due and is_failing:
+            if connection is not None and connection.is_due and is_failing and not is_paused:
                 log.warning(
-                    "restarting, because a driver's errors go on and its connection may be dead"
+                    "restarting, because a driver's errors go on and its connection may be dead; "
+                    "running calls end first"
                 )
+                is_paused = True
+                with suppress(ClientClosed):
+                    consumer.pause()
+            if connection is not None and is_paused and not consumer._has_timely_calls:  # noqa: SLF001 as above
                 restart(connection.restarts + 1)
                 return
             blocked = self._find_blocked_loop(consumer, loop)

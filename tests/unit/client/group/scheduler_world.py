@@ -7,6 +7,7 @@ from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, IdleSem
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.held_acks import HeldAcks
 from ringlog.client.group.failures.failure_log import FailureLog
+from ringlog.client.group.failures.stray_hits import StrayHits
 from ringlog.client.group.leases import LeaseBacklog
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import ProcessingLimits
@@ -54,6 +55,7 @@ class PrefetchedRecords:
             held_acks=HeldAcks(),
             failures=SimpleNamespace(
                 log=FailureLog(),
+                stray_hits=StrayHits(),
                 policy=SimpleNamespace(is_waiting=lambda _partition, _offset: False),
             ),
             pacing=SimpleNamespace(is_active=False, is_delaying=False),

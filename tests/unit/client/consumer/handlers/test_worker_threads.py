@@ -175,7 +175,7 @@ def test_unprintable_exception_is_reported_by_its_type() -> None:
     assert consumer.said == [("nack", at, f"{__name__}.Silent") for at in (0, 1)]
 
 
-@pytest.mark.parametrize("error", [SystemExit(3), asyncio.CancelledError(), KeyboardInterrupt()])
+@pytest.mark.parametrize("error", [SystemExit(3), BaseException(), KeyboardInterrupt()])
 @pytest.mark.parametrize("concurrency", [1, 3])
 @pytest.mark.usefixtures("no_workers")
 def test_base_exception_ends_the_run(error: BaseException, concurrency: int) -> None:
