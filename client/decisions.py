@@ -39,6 +39,10 @@ class Undecodable(RejectRecord):
     """ringlog's own rejection of a value that the handler cannot take. It can fail a job."""
 
 
+class Uncommitted(RejectRecord):
+    """ringlog's own rejection of a record whose Flask handler has left writes uncommitted."""
+
+
 class BadRecords(Exception):
     """Raise this in a handler of `run_batches` or `ringlog worker --batch` to name bad records.
 

@@ -7,7 +7,7 @@ The conversion must always succeed, even if the string is not valid Unicode or t
 import traceback
 from types import TracebackType
 
-from ringlog.client.decisions import RejectRecord, RetryLater, Undecodable
+from ringlog.client.decisions import RejectRecord, RetryLater, Uncommitted, Undecodable
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.values import invalid_fields
 
@@ -43,7 +43,7 @@ def reason_of(error: BaseException) -> str:
     except BaseException:  # noqa: BLE001 a user-defined __str__ can raise anything
         text = ""
     kind = type(error)
-    if kind in {RejectRecord, RetryLater, Undecodable}:
+    if kind in {RejectRecord, RetryLater, Uncommitted, Undecodable}:
         return sendable(text or kind.__name__)
     return sendable(_name_of(kind) + (text and f": {text}"))
 

@@ -1,4 +1,4 @@
-"""The state of a database connection. Only `may_have_written` sends a statement."""
+"""The state of a database connection. A function that sends a statement says so."""
 # ruff: noqa: ANN401  each driver has classes of its own
 
 from contextlib import closing, suppress
@@ -10,6 +10,16 @@ _LIBPQ_IDLE, _LIBPQ_ACTIVE, _LIBPQ_FAILED = 0, 1, 3
 _MYSQL_IN_TRANSACTION = 1
 """A bit of the server's status."""
 _CURSOR = "ringlog.cursor"
+# A transaction gets its id at its first write or row lock. A write also holds a stronger lock on
+# its table than a row lock does, and DDL holds a lock on a table or on another object.
+_POSTGRESQL_WRITES = """
+SELECT 1 FROM pg_locks WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
+AND (locktype = 'object' OR locktype = 'relation'
+     AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')) LIMIT 1
+"""
+_MYSQL_WRITES = """
+SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')
+"""
 
 
 def _libpq_status(driver: Any) -> int | None:
@@ -39,19 +49,59 @@ def has_no_transaction(connection: Any) -> bool:
     return getattr(connection, "autocommit", False) is True
 
 
-def may_have_written(driver: Any) -> bool:
-    """Return False if a driver's connection has no transaction, or one that has only read."""
+def is_mysql(driver: Any) -> bool:
+    """Return True for a connection of one of the usual drivers for MySQL and MariaDB."""
+    return hasattr(driver, "get_autocommit")
+
+
+def is_in_transaction(driver: Any) -> bool:
+    """Return False if a driver's connection has no transaction. On MySQL, this sends a query."""
     if has_no_transaction(driver):
         return False
-    if _libpq_status(driver) is not None:  # a transaction gets its id at its first write or lock
-        with closing(driver.cursor()) as cursor:
-            cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL")
-            return cursor.fetchone() is not None
-    if hasattr(driver, "get_autocommit"):  # MySQL refuses this statement within a transaction
-        with suppress(Exception), closing(driver.cursor()) as cursor:
-            cursor.execute("SET TRANSACTION READ WRITE")
+    if is_mysql(driver):  # MySQL refuses this statement within a transaction
+        with suppress(Exception):
+            _query(driver, "SET TRANSACTION READ WRITE")
             return False
     return True
+
+
+def count_writes(driver: Any) -> int | None:
+    """Return how many rows a connection has written so far, committed or not, if that is known.
+
+    On MySQL, this sends a query.
+    """
+    if not is_mysql(driver):
+        return getattr(driver, "total_changes", None) if is_open(driver) else None  # SQLite's
+    with suppress(Exception):  # a proxy may lack these counters
+        if rows := _query(driver, _MYSQL_WRITES):
+            return sum(int(row["Value"] if isinstance(row, dict) else row[1]) for row in rows)
+    return None
+
+
+def has_written(driver: Any, writes_before: int | None) -> bool | None:
+    """Ask the database whether the open transaction has written. None means that it cannot tell.
+
+    Reads and row locks do not count, but a write that has changed nothing may. `writes_before` is
+    a result of `count_writes` from before the transaction.
+    """
+    if _libpq_status(driver) is not None:
+        return bool(_query(driver, _POSTGRESQL_WRITES))
+    if (writes := count_writes(driver)) is None:
+        return None
+    if writes_before is None:  # SQLite does not count DDL, which MySQL commits at once
+        return False if writes == 0 and is_mysql(driver) else None
+    return writes != writes_before
+
+
+def may_have_written(driver: Any, writes_before: int | None) -> bool:
+    """Return False if a connection certainly has no write to commit. See `has_written`."""
+    return is_in_transaction(driver) and has_written(driver, writes_before) is not False
+
+
+def _query(driver: Any, statement: str) -> list[Any]:
+    with closing(driver.cursor()) as cursor:
+        cursor.execute(statement)
+        return list(cursor.fetchall()) if cursor.description else []
 
 
 def note_cursor(connection: Any, cursor: Any, *_: object) -> None:

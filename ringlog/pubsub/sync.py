@@ -274,6 +274,24 @@ class _Unacked:
         return len(self.delivery.body) + 1024
 
 
+_consumers: weakref.WeakValueDictionary[int, Consumer[Any]] = weakref.WeakValueDictionary()
+
+
+def open_subscriptions() -> list[tuple[str, dict[Message[Any], Any]]]:
+    """Return the name that each open consumer was given, and its unanswered messages.
+
+    `idempotent` finds the subscription of a message among them. Other threads change the messages.
+    """
+    found = []
+    for reference in _consumers.valuerefs():
+        if (consumer := reference()) is not None and not consumer.closed:
+            name = consumer.subscription.name
+            if consumer.subscription.temporary:
+                name = name.rpartition("-")[0]  # without its random suffix
+            found.append((name, consumer._unacked))  # noqa: SLF001 a class of this module
+    return found
+
+
 class Consumer[T](_Closing):
     """Receives the messages of one subscription. Thread-safe, and iterable until closed."""
 
@@ -310,6 +328,7 @@ class Consumer[T](_Closing):
             lambda receiver: receiver.close(unsubscribe=False),
             backend.workers,
         )
+        _consumers[id(self)] = self
 
     @property
     def closed(self) -> bool:

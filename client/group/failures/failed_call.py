@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog.client.decisions import Undecodable
+from ringlog.client.decisions import Uncommitted, Undecodable
 from ringlog.client.group.failures.causes import NO_RESPONSE, Cause, HttpResponse
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
@@ -58,7 +58,7 @@ class FailedCall(NamedTuple):
     @property
     def is_rejection(self) -> bool:
         """Whether the application has decided on a dead letter, which no allowance limits."""
-        is_own = isinstance(self.error, Undecodable)
+        is_own = isinstance(self.error, Uncommitted | Undecodable)
         is_own |= self.source in {Source.SEND, Source.DESERIALIZER}
         return self.cause is Cause.REJECTED and not is_own
 

@@ -137,7 +137,7 @@ def test_the_handler_commits_and_the_rest_is_rolled_back(broker, shop, way, how,
     assert shop.stored() == ([0, 2] if commits else [0])
 
 
-@pytest.mark.parametrize("driver", ["sqlite", "psycopg", PSYCOPG2])
+@each_database
 def test_reading_needs_no_commit(broker, shop):
     def handle(record):
         shop.session.add(item := shop.Item(n=record.offset))

@@ -1,0 +1,106 @@
+"""Tells whether a SQLAlchemy connection's open transaction has written.
+
+The database has the first word, because a function or a raw cursor can write unseen. But its
+figures also count a write that has changed nothing, as for a duplicate, and some drivers have no
+figures. In those two cases the statements decide.
+"""
+
+import re
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from ringlog.client.runtime import db_drivers as drivers
+
+_SELECT = re.compile(r"[\s(]*SELECT\b[^;]*;?\s*", re.IGNORECASE)
+_MAY_WRITE = re.compile(r"\bINTO\b|\b(?!(count|sum|min|max|avg|coalesce)\()\w+\(", re.IGNORECASE)
+"""In a SELECT, a target or the call of a function."""
+_CHANGE = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
+_COUNTS_ROWS = re.compile(r"^\s*(UPDATE|DELETE)\b|\bIGNORE\b|\bDO NOTHING\b", re.IGNORECASE)
+"""A plain INSERT that reports no row has been redirected by a trigger."""
+_SCHEMA_CHANGE = re.compile(r"\s*(CREATE|ALTER|DROP|GRANT|REVOKE)\b", re.IGNORECASE)
+_SAVEPOINT = re.compile(r"(RELEASE |ROLLBACK TO |)SAVEPOINT (\S+)")
+
+
+class _Seen(NamedTuple):
+    """What the statements so far show."""
+
+    has_written: bool = False
+    is_unclear: bool = False
+    """Whether a statement may have written without saying so."""
+
+
+class _Transaction:
+    """The statements of a connection's current transaction."""
+
+    def __init__(self, writes_before: int | None) -> None:
+        self.writes_before = writes_before
+        self.seen = _Seen()
+        self.has_statements = False
+        self.has_tried = False
+        """Whether a write has been sent. The database may count it even if nothing came of it."""
+        self._savepoints: dict[str, _Seen] = {}
+
+    def before(self, statement: str, *, is_many: bool) -> None:
+        self.has_statements = True
+        if savepoint := _SAVEPOINT.fullmatch(statement):
+            verb, name = savepoint.groups()
+            if not verb:
+                self._savepoints[name] = self.seen
+            elif (earlier := self._savepoints.pop(name, None)) and verb.startswith("ROLLBACK"):
+                self.seen = earlier
+        elif _CHANGE.match(statement):
+            self.has_tried = True
+            if is_many:  # a failure leaves the rows before it
+                self.seen = self.seen._replace(is_unclear=True)
+        elif _SCHEMA_CHANGE.match(statement):
+            self.seen = self.seen._replace(has_written=True)
+        elif not _SELECT.fullmatch(statement) or _MAY_WRITE.search(statement):
+            self.seen = self.seen._replace(is_unclear=True)
+
+    def after_change(self, statement: str, cursor: Any, dialect: str) -> None:
+        if dialect == "sqlite" and cursor.description:  # RETURNING is counted as it is fetched
+            self.seen = self.seen._replace(is_unclear=True)
+        elif cursor.rowcount != 0 or not _COUNTS_ROWS.search(statement):
+            self.seen = self.seen._replace(has_written=True)
+
+
+_transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
+
+
+def follow(connection: Any, *, is_about_to_write: bool) -> None:
+    """Note the statements of the transaction that a connection has just begun."""
+    from sqlalchemy import event
+
+    if connection not in _transactions:  # a session may be bound to a lasting connection
+        event.listen(connection, "before_cursor_execute", _before)
+        event.listen(connection, "after_cursor_execute", _after)
+    driver = connection.connection.dbapi_connection
+    # On MySQL the count takes a query, which a transaction that begins with a write can spare.
+    is_spared = is_about_to_write and drivers.is_mysql(driver)
+    _transactions[connection] = _Transaction(None if is_spared else drivers.count_writes(driver))
+
+
+def _before(
+    connection: Any, _cursor: Any, statement: str, _values: Any, _context: Any, is_many: Any
+) -> None:
+    _transactions[connection].before(statement, is_many=is_many)
+
+
+def _after(connection: Any, cursor: Any, statement: str, *_: object) -> None:
+    if _CHANGE.match(statement):
+        _transactions[connection].after_change(statement, cursor, connection.dialect.name)
+
+
+def may_have_written(connection: Any) -> bool:
+    """Return False if a rollback of the connection would discard only reads and locks."""
+    driver = connection.connection.dbapi_connection
+    if (transaction := _transactions.get(connection)) is None:
+        return drivers.may_have_written(driver, None)
+    if not drivers.is_in_transaction(driver):
+        return False
+    if transaction.seen.has_written:
+        return True
+    answer = drivers.has_written(driver, transaction.writes_before)
+    if answer is None or (answer and transaction.has_tried):
+        return transaction.seen.is_unclear or not transaction.has_statements
+    return answer
