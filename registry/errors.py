@@ -3,6 +3,11 @@
 All of them derive from `RegistryError`. The broker maps each one to a wire error code.
 """
 
+from typing import Final
+
+REPLACING: Final = 'follow "Replacing the registry" in docs/reference/cluster.md'
+"""A hint gives no command that deletes a registry, because other brokers may be using it."""
+
 
 class RegistryError(Exception):
     """Base class of registry errors. `hint` suggests the next step or a command to run."""

@@ -16,6 +16,7 @@ from ringlog import __version__
 from ringlog.broker.cluster.balancer import Balancer
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.controller import Controller
+from ringlog.broker.cluster.peer_registries import PeerRegistries
 from ringlog.broker.cluster.reassignment import Reassigner
 from ringlog.broker.cluster.reassignment_status import MoveChecker, MoveMonitor
 from ringlog.broker.cluster.relay import Relay
@@ -49,6 +50,7 @@ class Cluster:
         self.space = DiskReports(self.gossip, partitions.space, context.broker_id)
         self.routing = Routing(context.registry, self.gossip, context.broker_id)
         self.relay = Relay(context, self.routing, self.gossip)
+        self.peer_registries = PeerRegistries(context, self.routing, self.gossip)
         self.move_space = MoveChecker(self.gossip, self.space, self.routing.is_connected)
         self.routing.is_full = self.space.is_full
         self.moves = MoveMonitor(self.gossip, self.space, self.routing)
@@ -112,6 +114,7 @@ class Cluster:
         self.reassigner.stop()
         self.balancer.stop()
         self.relay.stop()
+        self.peer_registries.stop()
         self.gossip.close()
         self._lifecycle.when_idle(on_idle)
 
@@ -145,6 +148,7 @@ class Cluster:
         self.gossip.set_peers(known_brokers)
         self.routing.known_brokers = self._known
         self.relay.follow()
+        self.peer_registries.follow()
         # Files must never be ahead of the state from which this broker would restart.
         stored = self._registry.stored_view()
         self._lifecycle.follow(stored if stored.version < view.version else view)

@@ -39,6 +39,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, NOT_THERE
+from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.interface import NO_BROKER, Membership, Registry
 from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
 from ringlog.storage.shell import shell_command
@@ -95,6 +96,8 @@ class Routing:
         """Returns True if the given broker reports a full disk. Set by `Cluster`."""
         self.withdrawn: frozenset[int] = frozenset()
         """The brokers that gave up their roles because of their disk. Set by `Cluster`."""
+        self.wrong_address: RegistryRefused | None = None
+        """Set while other brokers have their registry at another address than this broker."""
         self.known_brokers: Mapping[int, BrokerInfo] = {}
         """The brokers that are registered, or once were and still have replicas. Set by `Cluster`.
         """
@@ -247,11 +250,18 @@ class Routing:
             if not topic.is_internal:
                 hint += f", and {shell_command('ringlog topic delete', name)} cancels the creation"
             return LeaderNotAvailable(f"topic {name!r} is still being created", hint=hint)
+        trouble, hint = self.registry_trouble(members)
         return RegistryUnavailable(
             f"topic {name!r} is not known to broker {self._broker_id}, which cannot look it up: "
-            f"{members.trouble}",
-            hint=members.hint,
+            f"{trouble}",
+            hint=hint,
         )
+
+    def registry_trouble(self, members: Membership) -> tuple[str, str]:
+        """Return why the registry cannot be used, and the next step."""
+        if members.is_lost and self.wrong_address is not None:
+            return str(self.wrong_address), self.wrong_address.hint
+        return members.trouble, members.hint
 
     def brokers_behind(self, version: int) -> list[int]:
         """Return the other brokers that have not announced this registry version or a later one."""
@@ -281,7 +291,8 @@ class Routing:
         members = self._registry.membership()
         if not members.connected:
             kind = RegistryLost if members.is_lost else RegistryUnavailable
-            return kind(members.trouble, hint=members.hint)
+            trouble, hint = self.registry_trouble(members)
+            return kind(trouble, hint=hint)
         if members.controller_id == self._broker_id:
             return None
         endpoint = self._endpoint(members.controller_id, members)

@@ -89,6 +89,8 @@ class DescribeClusterResponse(Message):
     """True if one of `warning_details` is more than a warning."""
     warning_details: list[Problem] | None = None
     """The kind and severity of the first warnings."""
+    registry_is_lost: bool | None = None
+    """Whether the registry that it finds is missing, older or foreign. None comes from 0.14.0."""
 
 
 class MakePlanRequest(Message):

@@ -21,6 +21,7 @@ from typing import Final
 
 import msgspec
 
+from ringlog.registry.errors import REPLACING
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
@@ -30,11 +31,6 @@ from ringlog.registry.zookeeper.znodes import BadZnode, Create, Delete, Journal,
 from ringlog.storage.shell import quote
 
 FORMAT: Final = 1
-
-SECOND_CLUSTER_HINT: Final = (
-    "if ZooKeeper lost its data and a second cluster was founded in it, stop that cluster's "
-    "brokers, remove /ringlog with zkCli.sh (deleteall) and run ringlog cluster republish"
-)
 
 
 class Objection(msgspec.Struct, frozen=True):
@@ -73,7 +69,7 @@ class Objection(msgspec.Struct, frozen=True):
                 SyncStatus.DISPUTED,
                 why=f"the registry has replaced that of cluster {self.cluster_id}, whose {who} "
                 "is still running",
-                hint=f"{SECOND_CLUSTER_HINT}; otherwise stop {who}",
+                hint=f"to keep cluster {self.cluster_id}, {REPLACING}; otherwise stop {who}",
             )
         loss = "wiped" if cluster_id is None else "rolled back"
         return Comparison(

@@ -13,7 +13,7 @@ from typing import Final
 import msgspec
 
 from ringlog.registry.balance import Balance
-from ringlog.registry.errors import RegistryRefused
+from ringlog.registry.errors import REPLACING, RegistryRefused
 from ringlog.registry.model import FIRST_FEATURE_LEVEL
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
@@ -99,8 +99,7 @@ def _check(cached: CachedRegistry, cluster_id: str | None, journal: Journal | No
     raise RegistryRefused(
         "the registry is not older than this broker's copy, so republishing would lose data",
         hint="find the broker with the newest copy with ringlog cluster status; to override "
-        "the registry, remove /ringlog with zkCli.sh (deleteall) and republish from "
-        "the broker with the correct copy",
+        f"the registry, {REPLACING}",
     )
 
 
@@ -165,9 +164,7 @@ def _journal(node: Node) -> Journal:
     try:
         return znodes.decode_journal(node.data)
     except BadZnode as error:
-        raise RegistryRefused(
-            str(error), hint="remove /ringlog with zkCli.sh (deleteall), then republish"
-        ) from error
+        raise RegistryRefused(str(error), hint=REPLACING) from error
 
 
 def _raced() -> RegistryRefused:

@@ -86,11 +86,10 @@ class SecondClusterNotice:
             return ""
         return (
             f"broker {notice.broker_id} at {notice.endpoint} has the data of another cluster, "
-            f"{notice.cluster_id}, and was refused at this ZooKeeper path; if ZooKeeper lost its "
-            "data, this is a second cluster without that data: stop it, remove "
-            f"{self._link.chroot}{znodes.ROOT} with zkCli.sh (deleteall), start that broker and "
-            "run ringlog cluster republish; otherwise correct that broker's --zookeeper, and "
-            f"delete {self._link.chroot}{SECOND_CLUSTER} or wait a day"
+            f"{notice.cluster_id}, and was refused at this ZooKeeper path; correct that broker's "
+            f"--zookeeper, and delete {self._link.chroot}{SECOND_CLUSTER} or wait a day; if its "
+            "--zookeeper is right, this is a second cluster, founded after ZooKeeper lost its "
+            "data: see docs/reference/cluster.md"
         )
 
     def _get(self) -> Notice | None:

@@ -13,6 +13,7 @@ from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.handlers.admin.plans import plan_move, respond_from_worker
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.survey import Survey
+from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply
 from ringlog.client.protocol.cluster import (
     BrokerStatus,
@@ -23,6 +24,7 @@ from ringlog.client.protocol.cluster import (
 )
 from ringlog.client.protocol.health import WARNING, by_severity
 from ringlog.client.protocol.messages import Done
+from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.features import version_and_level
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo, RegistryState
@@ -72,6 +74,7 @@ class ClusterHandlers:
         # The severe ones go first, so that a list that is cut short gives the same verdict.
         problems = by_severity(survey.problems(len(brokers)))
         warnings = [one.text for one in problems]
+        trouble, hint = self._routing.registry_trouble(members)
         yield (
             DescribeClusterResponse(
                 cluster_id=self._context.cluster_id,
@@ -80,8 +83,8 @@ class ClusterHandlers:
                 controller_epoch=members.controller_epoch,
                 registry=self._context.config.zookeeper or STANDALONE,
                 registry_connected=members.connected,
-                registry_trouble=members.trouble,
-                registry_hint=members.hint,
+                registry_trouble=trouble,
+                registry_hint=hint,
                 registry_since_ms=members.since_ms,
                 registry_version=view.version,
                 feature_level=members.feature_level,
@@ -94,6 +97,7 @@ class ClusterHandlers:
                 moves=moves[:MAX_MOVES],
                 is_at_risk=any(one.severity != WARNING for one in problems),
                 warning_details=problems[:MAX_WARNINGS],
+                registry_is_lost=members.is_lost,
             )
         )
 
@@ -162,7 +166,17 @@ class ClusterHandlers:
             self._registry.republish()
             return Done()
 
-        respond_from_worker(self._context.runtime, work, reply, request.timeout_ms, "republishing")
+        def on_checked(refusal: RegistryRefused | None) -> None:
+            if reply.done:
+                return
+            if refusal is None:
+                runtime = self._context.runtime
+                respond_from_worker(runtime, work, reply, request.timeout_ms, "republishing")
+            else:
+                reply.fail(broker_error(refusal))
+
+        wait_ms = min(self._context.config.zookeeper_session_timeout_ms, request.timeout_ms // 2)
+        self._cluster.peer_registries.check_republish(wait_ms, on_checked)
 
 
 def _truncated_warnings(warnings: list[str], problems: int, moves: int) -> list[str]:
