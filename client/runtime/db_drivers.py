@@ -72,6 +72,11 @@ def count_writes(driver: Any) -> int | None:
     """
     if not is_mysql(driver):
         return getattr(driver, "total_changes", None) if is_open(driver) else None  # SQLite's
+    return count_mysql_writes(driver)
+
+
+def count_mysql_writes(driver: Any) -> int | None:
+    """Like `count_writes`, for any connection that is known to be MySQL's."""
     with suppress(Exception):  # a proxy may lack these counters
         if rows := _query(driver, _MYSQL_WRITES):
             return sum(int(row["Value"] if isinstance(row, dict) else row[1]) for row in rows)
@@ -85,12 +90,17 @@ def has_written(driver: Any, writes_before: int | None) -> bool | None:
     a result of `count_writes` from before the transaction.
     """
     if _libpq_status(driver) is not None:
-        return bool(_query(driver, _POSTGRESQL_WRITES))
+        return has_postgresql_writes(driver)
     if (writes := count_writes(driver)) is None:
         return None
     if writes_before is None:  # SQLite does not count DDL, which MySQL commits at once
         return False if writes == 0 and is_mysql(driver) else None
     return writes != writes_before
+
+
+def has_postgresql_writes(driver: Any) -> bool:
+    """Like `has_written`, for any connection that is known to be PostgreSQL's."""
+    return bool(_query(driver, _POSTGRESQL_WRITES))
 
 
 def may_have_written(driver: Any, writes_before: int | None) -> bool:

@@ -7,7 +7,7 @@ such a session.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, NoReturn
@@ -18,6 +18,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.db_drivers import count_mysql_writes, has_postgresql_writes
 from ringlog.sqlalchemy.transactions import writes_of
 
 
@@ -38,8 +39,8 @@ class _OtherTransaction:
         self.writes = writes_of(transaction)
         self.dropped: list[object] = []
         """The objects that were new or changed when they left the session."""
-        self.postgresql: Connection | None = None
-        """Its connection, if that is to PostgreSQL."""
+        self.connections: dict[Connection, int | None] = {}
+        """Those that can tell of a hidden write, on MySQL with their earlier count of writes."""
         self._session = session
         # Closing a session replaces this and leaves it filled. No event tells of an object that is
         # deleted, and never flushed.
@@ -50,13 +51,15 @@ class _OtherTransaction:
         self.is_open = False
         self.writes = replace(self.writes)
 
-    def find_hidden_write(self, connection: Connection | None) -> None:
-        """Ask PostgreSQL, because no event tells of a `COPY`, or of a `SELECT` that writes."""
-        if connection is not None and self.is_open and not self.writes.has_any:
-            # If the transaction has failed, the application knows of that.
-            with suppress(Exception), closing(connection.connection.cursor()) as cursor:
-                cursor.execute("SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL")
-                self.writes.has_any = cursor.fetchone() is not None
+    def find_hidden_write(self, connection: Connection) -> None:
+        """Ask the database, because no event tells of a `COPY`, or of a `SELECT` that writes."""
+        if not self.is_open or self.writes.has_any:
+            return
+        with suppress(Exception):  # if the transaction has failed, the application knows of that
+            if connection.dialect.name == "postgresql":
+                self.writes.has_any = has_postgresql_writes(connection.connection)
+            elif (before := self.connections[connection]) is not None:
+                self.writes.has_any = (count_mysql_writes(connection.connection) or 0) > before
 
     def has_writes(self, own: Session) -> bool:
         """Return True if there is a write that has not moved to the session `own`."""
@@ -122,9 +125,10 @@ class ScopeWatch:
         }
 
     def _on_begin(self, session: Session, begun: SessionTransaction, used: Connection) -> None:
-        if begun.parent is None and used.dialect.name == "postgresql":
+        if begun.parent is None and used.dialect.name in {"postgresql", "mysql", "mariadb"}:
             other = self._latest[session]
-            other.postgresql = used
+            is_mysql = used.dialect.name != "postgresql"
+            other.connections[used] = count_mysql_writes(used.connection) if is_mysql else None
             event.listen(used, "rollback", other.find_hidden_write, once=True)
 
     def _on_drop(self, session: Session, instance: object) -> None:
@@ -139,7 +143,8 @@ class ScopeWatch:
         if session.in_nested_transaction():
             return
         other = self._latest[session]
-        other.find_hidden_write(other.postgresql)
+        for connection in other.connections:
+            other.find_hidden_write(connection)
         if other.has_writes(self._own):
             _refuse()
 

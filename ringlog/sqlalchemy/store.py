@@ -25,7 +25,13 @@ from ringlog.client.runtime.config import check_function
 from ringlog.idempotency import DEFAULT_TTL_MS
 from ringlog.sqlalchemy.scopes import ScopeWatch, watching_scope
 from ringlog.sqlalchemy.tables import processed_table
-from ringlog.sqlalchemy.transactions import AUTOCOMMIT_HINT, has_autocommit, name_of, writes_of
+from ringlog.sqlalchemy.transactions import (
+    AUTOCOMMIT_HINT,
+    has_autocommit,
+    name_of,
+    owned_by_store,
+    writes_of,
+)
 
 if TYPE_CHECKING:  # the import needs greenlet
     from sqlalchemy.ext.asyncio import AsyncSession  # noqa: F401 used in a quoted base class
@@ -114,7 +120,13 @@ class _SessionStore[S](DatabaseStore):
     def _calling(self, session: S, blocking: Session) -> Iterator[None]:
         is_fresh = blocking.get_transaction() is None
         transaction = blocking.get_transaction() or blocking.begin()
-        with watching_scope(self._sessions, blocking) as scope, ExitStack() as listeners:
+        # By name, because importing `async_sessionmaker` needs greenlet.
+        is_private = type(self._sessions).__name__ in {"sessionmaker", "async_sessionmaker"}
+        with (
+            owned_by_store(blocking, transaction, is_private=is_private),
+            watching_scope(self._sessions, blocking) as scope,
+            ExitStack() as listeners,
+        ):
             call = _Call(session, blocking, transaction, scope, is_fresh, listeners)
             token = self._calls.set(call)
             call.listen(blocking, "before_commit", call.refuse_commit)

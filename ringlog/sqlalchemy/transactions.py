@@ -5,11 +5,14 @@ after the other, so a crash can come between them. A bind that is only read, suc
 not matter. A session does not say where it has written, so its statements are observed.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Table, event, false, null, select
-from sqlalchemy.orm import Session, SessionTransaction
+from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
 from ringlog._outbox.sql import ROWS_TABLE, is_write
 from ringlog.client.errors import InvalidArgument
@@ -78,6 +81,47 @@ def _check_rows(session: Session) -> None:
                 "so a crash could leave either without the other",
                 hint=f"bind the table {ROWS_TABLE} to that engine, and run a relay there",
             )
+
+
+_of_calls: ContextVar[tuple[tuple[Session, SessionTransaction], ...]] = ContextVar(
+    "sessions_of_calls", default=()
+)
+"""Each running call's session and first transaction. A task that outlives a call keeps them."""
+_private: WeakSet[Session] = WeakSet()
+
+
+@contextmanager
+def owned_by_store(
+    session: Session, transaction: SessionTransaction, *, is_private: bool
+) -> Iterator[None]:
+    """Mark a session for `check_store_is_open`. A private one was made only for this call."""
+    if is_private:
+        _private.add(session)
+    token = _of_calls.set((*_of_calls.get(), (session, transaction)))
+    try:
+        yield
+    finally:
+        _of_calls.reset(token)
+
+
+def check_store_is_open(session: Session) -> None:
+    """Raise if a store has ended the session's transaction, and nobody has begun another.
+
+    The session would begin one by itself, which nobody commits. A scoped session goes on to serve
+    other code, so there only the call's own tasks are refused.
+    """
+    firsts = [transaction for one, transaction in _of_calls.get() if one is session]
+    if not firsts and session not in _private:
+        return
+    current = session.get_transaction()
+    if current is None or (
+        current.origin is SessionTransactionOrigin.AUTOBEGIN and current not in firsts
+    ):
+        raise InvalidArgument(
+            "the idempotent handler's transaction has ended, so nothing would commit this event",
+            hint="wait for the task or thread before the handler returns, or send in a "
+            "transaction of its own: `with sessions.begin() as session:`",
+        )
 
 
 def has_autocommit(connection: Connection, table: Table) -> bool:

@@ -235,6 +235,36 @@ BOOK = "CREATE FUNCTION book() RETURNS void AS 'INSERT INTO account VALUES (2, 0
 )
 def test_postgresql_tells_of_a_hidden_write_in_a_nested_context(shop, use, is_write):
     shop.sql(BOOK)
+    assert_judged(shop, use, is_write)
+
+
+def insert_raw(session):
+    load(session)
+    session.connection().connection.cursor().execute("INSERT INTO account VALUES (2, 0)")
+
+
+def select(statement):
+    return lambda session: session.execute(sa.text(statement))
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+@pytest.mark.parametrize(
+    ("use", "is_write"),
+    [
+        (insert_raw, True),
+        (lambda session: insert_raw(session) or session.commit(), True),
+        (select("BEGIN NOT ATOMIC INSERT INTO account VALUES (2, 0); END"), True),
+        (load_and_commit, False),
+        (select("SELECT * FROM account FOR UPDATE"), False),
+        (select("SELECT seq % 3 AS rest, count(*) FROM seq_1_to_9 GROUP BY rest"), False),
+    ],
+)
+def test_mariadb_tells_of_a_hidden_write_in_a_nested_context(shop, use, is_write):
+    assert_judged(shop, use, is_write)
+
+
+def assert_judged(shop, use, is_write):
     app = flask.Flask("shop")
     app.config["SQLALCHEMY_DATABASE_URI"] = shop.url
     db = SQLAlchemy(app)
