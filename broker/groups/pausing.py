@@ -5,6 +5,9 @@ leased. Members therefore give up their partitions as in any rebalance: running 
 acks are stored, and records that were only read ahead go back without using an attempt. The group
 is *quiet* once no member holds anything or runs a call, and only a resume can end that.
 
+A resume of a group that is not paused tells its members to give up records that wait after
+failures. A resume that ends a pause does not, because the operator may be repairing their cause.
+
 A Kafka client commits when it likes, so a group cannot have both a pause and a Kafka member.
 """
 
@@ -126,7 +129,8 @@ class PauseCall:
         if heartbeats.group.pause is not None:
             self._context.change(group_id, [GroupResumed()])
             _log.info("group %r has been resumed", group_id)
-        heartbeats.resumed_ms = max(heartbeats.resumed_ms + 1, self._context.log.now_ms())
+        else:
+            heartbeats.resumed_ms = max(heartbeats.resumed_ms + 1, self._context.log.now_ms())
         self._on_changed()
         self._context.reply_to_read(self._reply, self._status)
 

@@ -145,7 +145,7 @@ def resume(visit: Visit) -> Outcome:
     before = visit.admin.describe_group(name)
     visit.admin.resume_group(name)
     text = f"Resumed group {name}."
-    if has_failing_calls(before):
+    if has_failing_calls(before) and not before.pause:
         text += " Records that wait after failures may now use their attempts."
     elif not before.pause:
         return Outcome.unchanged(f"group {name} was not paused", url("groups", name))

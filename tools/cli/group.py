@@ -213,15 +213,15 @@ def pause(group_id: str, reason: str, bootstrap_servers: str | None) -> None:
 def resume(group_id: str, bootstrap_servers: str | None) -> None:
     """End the pause of GROUP_ID.
 
-    Records that wait after failures may then use their attempts, and so become dead letters. While
-    nothing succeeds, each repeat allows a further batch of dead letters.
+    If the group is not paused, records that wait after failures may use their attempts, and so
+    become dead letters. While nothing succeeds, each repeat allows a further batch of them.
     """
     with open_admin(bootstrap_servers) as admin:
         before = admin.describe_group(group_id)
         admin.resume_group(group_id)
     is_failing = has_failing_calls(before)
     say(f"resumed {group_id}" if before.pause or is_failing else f"{group_id} was not paused")
-    if is_failing:
+    if is_failing and not before.pause:
         say("records that wait after failures may now use their attempts")
 
 
