@@ -497,7 +497,7 @@ class EndNotReached(ClientError):
 
 
 class TooManyDeadLetters(ClientError):
-    """Most records of a run with `until_end` failed. See `dead_letters`, `acked` and `rejected`."""
+    """Too many records failed with `until_end`. See `dead_letters`, `acked` and `rejected`."""
 
     def __init__(
         self,

@@ -13,6 +13,7 @@ This module does no I/O. Only `add` may be called without the consumer's lock.
 
 import enum
 from collections.abc import Callable, Iterable
+from itertools import chain, takewhile
 from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError
@@ -81,6 +82,8 @@ class OutputQueue:
         self.queued_bytes = 0
         self.has_new_success = False
         """Whether a call has ended since the failure policy was last told."""
+        self._reported: Call | None = None
+        """The newest call of which the failure policy has been told."""
         self.is_writer_idle = True
         self.error: BaseException | None = None
         """What has ended the writer, and so ends the run."""
@@ -307,8 +310,18 @@ class OutputQueue:
         """
         # After a refusal only a commit is a success, or each retry would renew the allowance.
         if self.has_new_success and not self.is_refused:
-            self._core.failures.on_success(0, now_ms)
+            watched = self._core.in_flight.is_watched
+            places = _places_of(self._take_unreported())
+            successes = (block.success_at(offset) for block, offset in places if watched(block))
+            self._core.failures.on_success(0, successes, now_ms)  # their acks will count them
         self.has_new_success = False
+
+    def _take_unreported(self) -> list[Call]:
+        newest_first = chain(reversed(self._queued), reversed(self._taken))
+        calls = list(takewhile(lambda call: call is not self._reported, newest_first))
+        if calls:
+            self._reported = calls[0]
+        return calls
 
     def waited_ms(self, now_ms: int) -> int:
         """Return for how long the writer has had work without a commit."""

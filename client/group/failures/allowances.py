@@ -8,6 +8,7 @@ import msgspec
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
+DAY_MS = 24 * HOUR_MS
 JOB_HOUR_MS = 5 * MINUTE_MS
 JOB_MS = 30_000
 """The limit for each of a job's other times."""
@@ -60,7 +61,7 @@ class Row(msgspec.Struct):
     since_ms: int
     last_ms: int
     records: int = 0
-    """How many records have first failed in this row."""
+    """How many records count as having failed in this row."""
     dead: int = 0
     """How many of them are dead letters."""
     tested: int = 0

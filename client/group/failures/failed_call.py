@@ -68,8 +68,12 @@ class FailingRecord(msgspec.Struct):
 
     first_ms: int
     row: object
-    """The row of failures in which it first failed."""
+    """The latest row of failures that has counted it."""
+    has_seen_success: bool = False
+    """Whether another call has succeeded between two of its failures."""
     last_ms: int = 0
+    unanswered: tuple[int, int] | None = None
+    """The attempt and generation of its latest delivery, if that failed for lack of an answer."""
     waits: int = 0
     """How often it has waited since it last used an attempt."""
     due_ms: int = 0

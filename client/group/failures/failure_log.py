@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from ringlog.client.group.failure_reasons import sendable
-from ringlog.client.group.failures.causes import Cause, signature_of
+from ringlog.client.group.failures.causes import OUTAGES, Cause, signature_of
 from ringlog.client.group.failures.failed_call import FailedCall, Source, is_last_attempt
 from ringlog.client.group.failures.hints import PAUSE_HINT
 from ringlog.client.group.failures.policy import Action, Verdict
@@ -43,6 +43,8 @@ class FailureLog:
         """How many dead letters have been noted, with or without an entry."""
         self.rejected = 0
         """How many of them the application has rejected."""
+        self.given_up_in_outages = 0
+        """How many of them had an outage error."""
         self._entries: list[Entry] = []
         self._throttle = LogThrottle()
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -85,6 +87,7 @@ class FailureLog:
         record = call.records[0]
         self.given_up += 1
         self.rejected += call.is_rejection
+        self.given_up_in_outages += call.cause in OUTAGES
         key = record.topic, "no exception" if call.error is None else type(call.error).__name__
         self._counts[key] += 1
         if self._counts[key] > ENTRIES_PER_KIND:

@@ -76,7 +76,7 @@ class Gap:
 class BatchSize:
     """Halves a batch that keeps waiting, because it may be too large, or hold a failing record.
 
-    A first outage gets a whole period, so that a short one leaves the batch as it is. After that,
+    A first outage gets a whole period, so that a brief one leaves the batch as it is. After that,
     each failure halves it. A rate limit would only be made worse, so there each halving waits.
     """
 

@@ -71,6 +71,15 @@ def test_other_dead_letters_fail_no_job(broker, errors):
     assert dead_letters(broker) == len(list(filter(None, errors)))
 
 
+def test_a_job_that_skips_events_raises_if_an_outage_has_cost_ten_records(broker):
+    make_topic(broker.address, TOPIC, 30)
+    with (
+        member(broker.address, max_attempts=1) as consumer,
+        pytest.raises(TooManyDeadLetters, match=r"10 of 30 .* 10 of them with an outage error"),
+    ):
+        run(consumer, "run", lambda offset: None if offset % 3 else ConnectionError())
+
+
 @BOTH_FORMS
 def test_a_job_in_which_nothing_succeeds_fails_however_small_it_is(broker, form):
     make_topic(broker.address, TOPIC, 1)

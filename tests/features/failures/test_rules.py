@@ -115,6 +115,7 @@ class Rules:
         self.key_of = key_of
         self.key_since_s = {}
         self.has_failed = set()
+        self.has_waited = set()
         self.finished = []
         self.enough = 3
         self.gap_s = 0
@@ -145,20 +146,24 @@ class Rules:
         if len(call.numbers) > 1:
             return None
         (number,) = call.numbers
-        if number not in self.has_failed:
+        is_bad_data = self.kind is Kind.BAD_DATA
+        if number not in self.has_failed or (number in self.has_waited and not is_bad_data):
             self.has_failed.add(number)
             self.row.add(number)
         if self.kind is Kind.OUTAGE:
             since_s = self.key_since_s.setdefault(self.key_of(number), now_s)
             if self.is_rate_limit or round(now_s - since_s, 3) < HOUR_S:
                 return True
-        enough = 3 if self.kind is Kind.BAD_DATA else self.enough
         period = self.period(now_s)
         is_used_up = period < 0 or self.dead[period] >= SMALL[self.kind].letters
-        return number in self.row and len(self.row) >= enough and is_used_up
+        if is_bad_data:
+            return number in self.row and len(self.row) >= 3 and is_used_up
+        return len(self.row) >= self.enough and is_used_up
 
     def on_dead_letter(self, call):
         self.finished.append(True)
+        if self.kind is not Kind.BAD_DATA and len(self.row) >= self.enough:
+            self.row.add(call.numbers[0])
         self.dead[self.period(call.ended_s)] += call.numbers[0] in self.row
         self.gap_s = 0
 
@@ -216,6 +221,7 @@ def check(seed, form, monkeypatch):
         # A batch that waits whole counts as a row of failures, so its records may wait earlier.
         if not (has_batches and rules.kind is Kind.OUTAGE and has_waited):
             assert has_waited == expected, (error, mode, call, vars(rules))
+        (rules.has_waited.add if has_waited else rules.has_waited.discard)(call.numbers[0])
         if has_waited:
             rules.gap_s = min(max(2 * rules.gap_s, 0.01), 5)
         elif not later:

@@ -155,6 +155,30 @@ def test_a_keys_success_ends_its_hour():
     assert outcome(scenario, "async run").dead == [0]
 
 
+def test_a_commit_of_offsets_ends_the_hour_of_a_key():
+    class Committing(World):
+        def start(self, consumer, _form):
+            async def loop():
+                async for record in consumer:
+                    try:
+                        self._store([record], is_batch=False)
+                    except ConnectionError as error:
+                        consumer.nack(record, reason=error)
+                    else:
+                        await consumer.commit({(TOPIC, 0): record.offset + 1})
+
+            return asyncio.create_task(loop())
+
+    def error(number, now_s):
+        """Records 0 and 2 have the same key."""
+        return ConnectionError() if now_s < (1, 0, 28)[number] else None
+
+    scenario = Scenario(
+        3, error, keys=2, sent_at_s=(0, 0, 20).__getitem__, settings={"max_pause_ms": 10_000}
+    )
+    assert outcome(scenario, "", kind=Committing).dead == []
+
+
 def test_a_key_that_has_had_its_hour_waits_no_more():
     scenario = Scenario(
         3, down(99), keys=1, sent_at_s=lambda at: 15 * at, settings={"max_pause_ms": 10_000}
@@ -162,22 +186,22 @@ def test_a_key_that_has_had_its_hour_waits_no_more():
     assert outcome(scenario, "async run").ended_s < 37
 
 
-def test_a_batch_with_a_record_that_always_times_out_is_halved_after_a_minute():
+def test_a_batch_with_a_record_that_always_times_out_is_halved_after_three_seconds():
     sizes = []
 
     class Sized(Watched):
         enough = 7
 
         def _store(self, records, is_batch):
-            sizes.append((int(self.now_s // 60), len(records)))
+            sizes.append((self.now_s >= 3, len(records)))
             super()._store(records, is_batch)
 
     world = outcome(
         Scenario(8, always([0], TimeoutError), patience_s=300), "async batches", kind=Sized
     )
     assert sorted(world.stored) == list(range(1, 8))
-    assert {size for minute, size in sizes if minute == 0} == {8}
-    assert [size for minute, size in sizes if minute == 1][:4] == [8, 4, 2, 1]
+    assert {size for is_late, size in sizes if not is_late} == {8}
+    assert [size for is_late, size in sizes if is_late][:4] == [8, 4, 2, 1]
 
 
 def test_batches_go_on_while_one_key_in_a_hundred_is_down():
@@ -247,6 +271,33 @@ def test_each_resume_grants_one_allowance(broker):
             poll_until(letters)
             admin.resume_group(GROUP)
         poll_until(20)
+
+
+def test_the_resume_that_ends_a_pause_grants_no_allowance(broker):
+    attempts = []
+
+    def nack_more(count):
+        def is_reached():
+            for record in consumer.poll(0.05):
+                attempts.append(record.attempt)
+                consumer.nack(record, reason=Declined())
+            return len(attempts) >= wanted
+
+        wanted = len(attempts) + count
+        until(is_reached)
+
+    make_topic(broker.address, TOPIC, 20)
+    with (
+        member(broker.address, max_attempts=2) as consumer,
+        Admin(broker.address) as admin,
+    ):
+        nack_more(40)
+        before = admin.count_dead_letters(TOPIC, GROUP)
+        admin.pause_group(GROUP, wait=False)
+        until(lambda: not (consumer.poll(0) or consumer.assignment))
+        admin.resume_group(GROUP)
+        nack_more(45)
+        assert admin.count_dead_letters(TOPIC, GROUP) <= before + 2, "only the first two"
 
 
 def test_a_cancelled_call_is_logged(broker, caplog):

@@ -152,6 +152,61 @@ def test_rest_comes_again_although_another_loop_has_filtered_the_list(broker):
         assert deliveries(read(consumer, 3)) == [(1, 1), (2, 1), (3, 1)]
 
 
+def leave_twice_at(consumer, offset):
+    """Return the first poll's records, after the next poll has failed the one at `offset`."""
+    records = poll(consumer)
+    assert any(one.offset == offset for one in records)
+    assert any(one.offset == offset for one in poll(consumer))
+    return records, consumer.poll(0.2).copy()
+
+
+@pytest.mark.parametrize("order", ["key", "block", "continue"])
+def test_commit_acks_a_record_that_has_failed_because_it_was_left(broker, order):
+    fill(broker, 4, keys=2)
+    settings = {"retry_order": order, "retry_backoff_ms": 500, "retry_backoff_max_ms": 30_000}
+    with member(broker.address, ack_policy="commit", **settings) as consumer:
+        records, _ = leave_twice_at(consumer, 1)
+        assert consumer.commit(records) == []
+        assert consumer.committed(FIRST) >= 2
+
+        def is_done():
+            later = consumer.poll(0.05).copy()
+            assert 1 not in [one.offset for one in later]
+            consumer.commit(later)
+            return consumer.committed(FIRST) == 4
+
+        until(is_done)
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_commit_of_a_left_record_acks_its_retry(broker, mode):
+    fill(broker, 2)
+    settings = {"ack_policy": "commit", "retry_backoff_ms": 1, "group_mode": mode}
+    with member(broker.address, **settings) as consumer:
+        records, retries = leave_twice_at(consumer, 1)
+        assert deliveries(retries or poll(consumer).copy()) == [(1, 2)]
+        assert (consumer.commit(records), consumer.committed(FIRST)) == ([], 2)
+
+
+@pytest.mark.parametrize("is_nacked", [False, True])
+def test_commit_acks_a_record_whose_ack_has_timed_out_unless_it_is_nacked(broker, is_nacked):
+    fill(broker, 2)
+    settings = {"ack_timeout_ms": 200, "retry_backoff_ms": 30_000, "retry_backoff_max_ms": 30_000}
+    with member(broker.address, **settings) as consumer, Admin(broker.address) as admin:
+        records = poll(consumer).copy()
+        consumer.ack(records[0])
+
+        def is_retrying():
+            assert consumer.poll(0.05) == []
+            return admin.describe_group(GROUP).partitions[0].retrying
+
+        until(is_retrying)
+        if is_nacked:
+            assert not consumer.nack(records[1])
+        consumer.commit(records)
+        assert consumer.committed(FIRST) == (1 if is_nacked else 2)
+
+
 def test_left_loop_repeats_nothing_that_is_answered_afterwards(broker):
     fill(broker, 3)
     with member(broker.address, ack_policy="commit") as consumer:
