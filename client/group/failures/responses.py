@@ -28,13 +28,29 @@ _AWS_STATUSES = {
     **dict.fromkeys(("ExpiredToken", "ExpiredTokenException", "RequestExpired"), 401),
     **dict.fromkeys(("InvalidAccessKeyId", "InvalidClientTokenId", "InvalidToken"), 401),
     **dict.fromkeys(("UnrecognizedClientException", "AuthFailure", "RequestTimeTooSkewed"), 401),
-    **dict.fromkeys(("RequestTimeout", "RequestTimeoutException"), 408),
+    **dict.fromkeys(("InvalidSignatureException", "SignatureDoesNotMatch", "AuthException"), 401),
+    **dict.fromkeys(("IncompleteSignature", "IncompleteSignatureException"), 401),
+    **dict.fromkeys(("MissingAuthenticationToken", "MissingAuthenticationTokenException"), 401),
+    **dict.fromkeys(("UnauthenticatedException", "InvalidIdentityToken"), 401),
+    **dict.fromkeys(("TokenRefreshRequired", "RequestInTheFuture"), 401),
+    "AccessDeniedException": 403,
+    **dict.fromkeys(("RequestTimeout", "RequestTimeoutException", "ModelTimeoutException"), 408),
     **dict.fromkeys(("ProvisionedThroughputExceededException", "RequestLimitExceeded"), 429),
     **dict.fromkeys(("TooManyRequestsException", "BandwidthLimitExceeded", "SlowDown"), 429),
     **dict.fromkeys(("TransactionInProgressException", "PriorRequestNotComplete"), 429),
-    "LimitExceededException": 429,
+    **dict.fromkeys(("LimitExceededException", "ServiceQuotaExceededException"), 429),
+    **dict.fromkeys(("RateLimitExceededException", "RequestLimitExceededException"), 429),
+    **dict.fromkeys(("APICallRateForCustomerExceeded", "APICallRateForCustomerExceededFault"), 429),
+    **dict.fromkeys(("ResourceProvisionedThroughputExceededException", "SlowDownException"), 429),
+    **dict.fromkeys(("ProvisionedThroughputExceeded", "ModelNotReadyException"), 429),
+    "BadGatewayException": 502,
+    **dict.fromkeys(("ServiceUnavailableException", "ServiceUnavailableError"), 503),
+    "ServiceTemporarilyUnavailableException": 503,
 }
-"""AWS sends most of these with the status 400 or 403, like those that are named "Throttling"."""
+"""AWS sends most of these with the status 400 or 403, like those that are named "Throttling".
+
+Inside a stream they have no status, and may begin with a small letter.
+"""
 _STREAM_STATUSES = {
     **dict.fromkeys(("overloaded_error", "server_overloaded", "server_is_overloaded"), 529),
     **dict.fromkeys(("rate_limit_error", "rate_limit_exceeded"), 429),
@@ -42,6 +58,11 @@ _STREAM_STATUSES = {
     "timeout_error": 504,
 }
 """The errors that Anthropic and OpenAI report inside a stream, which has begun with 200."""
+_TOO_LARGE = re.compile(r"Request too large for .*?: Limit [1-9]")
+"""OpenAI's 429 for a request that exceeds a whole minute's tokens. A limit of 0 refuses them all.
+
+Other providers word this like a quota that is used up, so their requests must wait.
+"""
 _IN_MESSAGE = re.compile(r"too many (\d{3}) error responses|^(\d{3}) ")
 """urllib3's `Retry`, and httpx for a proxy that refuses a tunnel, keep the status only there."""
 
@@ -66,6 +87,20 @@ def status_of(error: BaseException) -> int:
     """Return the HTTP status behind an exception, or 0."""
     if is_bare(error):
         return 0
+    status = _reported_status(error)
+    return 400 if status == 429 and _is_too_large(error) else status
+
+
+def _is_too_large(error: BaseException) -> bool:
+    """Return True if the server says that no wait would let the request pass its rate limit."""
+    with suppress(Exception):
+        # httpx and requests keep a body here once it is read. Their `text` might read the socket.
+        body = getattr(getattr(error, "response", None), "_content", b"")
+        return bool(_TOO_LARGE.search(f"{error} {body!r:.1000}"))
+    return False
+
+
+def _reported_status(error: BaseException) -> int:
     packages = packages_of(error)
     with suppress(Exception):
         if "grpc" in packages:
@@ -100,10 +135,16 @@ def _stream_status(error: BaseException) -> int:
 
 
 def _aws_status(error: Any) -> int:  # noqa: ANN401 as above
-    code = error.response.get("Error", {}).get("Code", "")
-    if "Throttl" in code:
-        return 429
-    return _AWS_STATUSES.get(code) or int(error.response["ResponseMetadata"]["HTTPStatusCode"])
+    response = error.response
+    # DynamoDB cancels a transaction with a code for each item.
+    for part in (response.get("Error", {}), *response.get("CancellationReasons", ())):
+        code = part.get("Code") or ""
+        code = code[:1].upper() + code[1:]
+        if "Throttl" in code:
+            return 429
+        if code in _AWS_STATUSES:
+            return _AWS_STATUSES[code]
+    return int(response["ResponseMetadata"]["HTTPStatusCode"])
 
 
 def retry_after_ms(error: object) -> int:

@@ -4,7 +4,9 @@ import importlib
 import json
 import socket
 import sqlite3
+import struct
 import threading
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -13,22 +15,56 @@ import pytest
 
 from ringlog.client.group.failures.causes import Cause, cause_of
 
+LIMITS = {
+    "too-large": "Request too large for m in organization o on tokens per min (TPM): Limit 30000, "
+    "Requested 36278.",
+    "no-tokens": "Request too large for m in organization o on tokens per min (TPM): Limit 0, "
+    "Requested 20.",
+    "used-up": "Rate limit reached for m in organization o on tokens per min (TPM): Limit 30000, "
+    "Used 29000, Requested 2000.",
+    "no-credit": "You exceeded your current quota.",
+}
+
+
+def aws_stream_error(name):
+    """Return an exception in AWS's encoding of event streams."""
+    fields = {b":message-type": b"exception", b":exception-type": name.encode()}
+    headers = b"".join(
+        struct.pack(f">B{len(key)}sBH", len(key), key, 7, len(value)) + value
+        for key, value in fields.items()
+    )
+    lengths = struct.pack(">II", 16 + len(headers) + 2, len(headers))
+    message = lengths + struct.pack(">I", zlib.crc32(lengths)) + headers + b"{}"
+    return message + struct.pack(">I", zlib.crc32(message))
+
 
 class Answers(BaseHTTPRequestHandler):
     """The path starts with the status and an error code of AWS."""
 
     def do_GET(self):
         status, _, code = self.path.split("/")[1].partition("-")
-        body = f"<Error><Code>{code}</Code></Error>".encode()
-        self.send_response(int(status))
+        self.answer(int(status), f"<Error><Code>{code}</Code></Error>".encode())
+
+    def answer(self, status, body):
+        self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def do_POST(self):
-        """Begin a stream, and end it with the error that the path names."""
-        self.rfile.read(int(self.headers["Content-Length"]))
+        request = self.rfile.read(int(self.headers["Content-Length"]))
         name = self.path.split("/")[1]
+        if name == "model":
+            self.answer(200, aws_stream_error(self.path.split("/")[2]))
+        elif name == "dynamodb":
+            self.answer(400, json.loads(request)["TransactItems"][0]["Put"]["TableName"].encode())
+        elif name in LIMITS:
+            self.answer(429, json.dumps({"error": {"message": LIMITS[name]}}).encode())
+        else:
+            self.stream_error(name)
+
+    def stream_error(self, name):
+        """Begin a stream, and end it with this error."""
         data = json.dumps({"type": "error", "error": {"type": name, "code": name, "message": "no"}})
         self.send_response(200)
         self.send_header("Content-Type", "text/event-stream")
@@ -59,20 +95,26 @@ def cause_in(call, *arguments, **options):
     pytest.fail("the call has succeeded")
 
 
-def test_boto3(url):
+def aws_client(service, url):
     import boto3
     from botocore.config import Config
-    from botocore.retries.standard import ThrottledRetryableChecker
 
-    s3 = boto3.client(
-        "s3",
+    return boto3.client(
+        service,
         endpoint_url=url,
         region_name="us-east-1",
         aws_access_key_id="a",
         aws_secret_access_key="b",
         config=Config(retries={"total_max_attempts": 1}, proxies={}, defaults_mode="legacy"),
     )
+
+
+def test_boto3(url):
+    from botocore.retries.standard import ThrottledRetryableChecker
+
+    s3 = aws_client("s3", url)
     expected = {
+        "403-SignatureDoesNotMatch": Cause.UNREACHABLE,
         "503-SlowDown": Cause.UNREACHABLE,
         "400-ThrottlingException": Cause.UNREACHABLE,
         **{
@@ -87,6 +129,48 @@ def test_boto3(url):
     }
     with closing(s3):
         assert {one: cause_in(s3.get_object, Bucket=one, Key="k") for one in expected} == expected
+
+
+@pytest.mark.parametrize(
+    ("code", "reasons", "cause"),
+    [
+        ("InvalidSignatureException", [], Cause.UNREACHABLE),
+        ("AccessDeniedException", [], Cause.UNKNOWN),
+        ("TransactionCanceledException", ["None", "ThrottlingError"], Cause.UNREACHABLE),
+        ("TransactionCanceledException", ["ConditionalCheckFailed"], Cause.INVALID_REQUEST),
+    ],
+)
+def test_dynamodb_answers_400_to_everything(url, code, reasons, cause):
+    answer = json.dumps({"__type": code, "CancellationReasons": [{"Code": one} for one in reasons]})
+    items = [{"Put": {"TableName": answer, "Item": {}}}]
+    with closing(aws_client("dynamodb", f"{url}/dynamodb")) as client:
+        assert cause_in(client.transact_write_items, TransactItems=items) is cause
+
+
+def test_an_error_inside_an_aws_stream_is_an_outage_if_its_model_has_such_a_status(url):
+    with closing(aws_client("bedrock-runtime", url)) as client:
+        call = client.meta.service_model.operation_model("InvokeModelWithResponseStream")
+        shapes = call.get_event_stream_output().members
+        statuses = {name: one.metadata.get("error", {}) for name, one in shapes.items()}
+        assert {"throttlingException", "serviceUnavailableException"} < set(statuses)
+        for name in set(statuses) - {"chunk"}:
+            stream = client.invoke_model_with_response_stream(modelId=name, body=b"{}")["body"]
+            with closing(stream):
+                is_outage = statuses[name]["httpStatusCode"] in {408, 429, 503}
+                assert (cause_in(list, stream) is Cause.UNREACHABLE) == is_outage, name
+
+
+@pytest.mark.parametrize("name", LIMITS)
+def test_a_models_429_blames_only_a_request_that_can_never_pass(url, name):
+    import httpx2
+    import openai
+
+    cause = Cause.INVALID_REQUEST if name == "too-large" else Cause.UNREACHABLE
+    http = httpx2.Client(trust_env=False)
+    options = {"base_url": f"{url}/{name}", "api_key": "a", "max_retries": 0}
+    with openai.Client(http_client=http, **options) as client:
+        assert cause_in(client.chat.completions.create, model="m", messages=[]) is cause
+        assert cause_in(http.post(f"{url}/{name}", json={}).raise_for_status) is cause
 
 
 def test_requests_with_retries(url):
