@@ -23,7 +23,9 @@ import random
 import re
 import sys
 import urllib.error
+from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -75,7 +77,57 @@ SETTINGS = {
 }
 
 
+class Situation(NamedTuple):
+    """A fault that is tried only with unknown errors, in `run`, and with the default settings."""
+
+    count: int = COUNT
+    is_down: Callable = lambda _number, _now_s, _stored: False
+    """Decides when a call begins, so that a call can succeed after an outage has begun."""
+    bad: range = range(0)
+    keys: int = 0
+    gap_s: float = 0
+    concurrency: int = 1
+    success_s: tuple[float, float] = (0.005, 0.005)
+
+
+def lets_one_through(_number, now_s, stored):
+    return now_s < 45 and (now_s <= 8 or bool(stored))
+
+
+def skips_half(number, now_s, _stored):
+    return number % 2 and now_s < 25
+
+
+SITUATIONS = {
+    "late successes, 16 calls of 2 s": Situation(
+        400, lambda _, now_s, __: 3 < now_s < 15, concurrency=16, success_s=(0.5, 2)
+    ),
+    "late successes, 16 calls of 15 s": Situation(
+        200, lambda _, now_s, __: 20 < now_s < 60, concurrency=16, success_s=(3, 15)
+    ),
+    "one success in an outage": Situation(is_down=lets_one_through),
+    "one success, 8 records": Situation(8, lets_one_through),
+    "half of the events are skipped": Situation(is_down=skips_half),
+    "skipped events, 2 a second": Situation(is_down=skips_half, gap_s=0.5),
+    "1 in 12 bad": Situation(600, bad=range(5, 600, 12), keys=7),
+    "bad ones in a trickle": Situation(bad=range(3, COUNT, 7), keys=10, gap_s=2),
+}
+WITH_UNKNOWN_ERRORS = (
+    *(("down 20 s", 0), ("flapping", 0), ("1 bad", 10), ("6 bad in a row", 10)),
+    *itertools.product(("scattered bad", "40 bad in a row"), (10, 0)),
+    *((name, one.keys) for name, one in SITUATIONS.items()),
+)
+"""Faults and their numbers of keys."""
+
+
 def scenarios():
+    """Return all scenarios, each once."""
+    unknown = itertools.product(WITH_UNKNOWN_ERRORS, ("unknown", "500"))
+    by_default = ((fault, error, "run", "default", keys) for (fault, keys), error in unknown)
+    return list(dict.fromkeys([*drawn_scenarios(), *by_default]))
+
+
+def drawn_scenarios():
     """Yield each fault with each error and form. The settings and the keys are drawn."""
     rng = random.Random(1)
     forms = ("run", "batches", "named batches")
@@ -100,9 +152,13 @@ class Trial(World):
 
     def __init__(self, loop, fault, error, form, keys):
         count, gap_s, self._down_s = OUTAGES.get(fault, (COUNT, 0, 0))
+        self._situation = SITUATIONS.get(fault)
         self._run_length, self._run_down_s = LONG_RUNS.get(fault, (0, 0))
         is_run_bad = self._run_down_s == math.inf
         self._bad = range(self._run_length) if is_run_bad else BAD_RECORDS.get(fault, ())
+        if self._situation:
+            count, gap_s = self._situation.count, self._situation.gap_s
+            self._bad = self._situation.bad
         scenario = Scenario(
             self._run_length + count,
             self._error_of,
@@ -110,6 +166,7 @@ class Trial(World):
             first_key_count=self._run_length,
             sent_at_s=lambda at: at * gap_s,
             names_records="named" in form,
+            concurrency=self._situation.concurrency if self._situation else 1,
             patience_s=LONG_RUN_GIVE_UP_S if self._run_length else self._down_s + GIVE_UP_S,
         )
         super().__init__(loop, scenario)
@@ -117,6 +174,7 @@ class Trial(World):
         self._error = error
         self._is_batch = "batches" in form
         self._size = 0
+        self._durations = random.Random(1)
 
     def _error_of(self, number, now_s):
         down_s = self._run_down_s if number < self._run_length else self._down_s
@@ -126,8 +184,9 @@ class Trial(World):
             "size limit": self._size > 12,
             "flapping": now_s < 20 or (self.stored and now_s < 50),
         }.get(self._fault, now_s < down_s or number in self._bad)
-        if not fails:
-            return None
+        return self._new_error() if fails else None
+
+    def _new_error(self):
         if self._error in ERRORS:
             return ERRORS[self._error]()
         return urllib.error.HTTPError("/", int(self._error), "", {}, None)
@@ -135,16 +194,29 @@ class Trial(World):
     async def _handle(self, given):
         records = given if self._is_batch else [given]
         self._size = len(records)
-        if not (self._run_length and self.now_s > self._run_down_s):  # or draining is slow
+        if self._situation:
+            await self._work(given.value["number"])
+        elif not (self._run_length and self.now_s > self._run_down_s):  # or draining is slow
             await asyncio.sleep(0.005)
         self._store(records, self._is_batch)
+
+    async def _work(self, number):
+        """A call fails more quickly than it succeeds."""
+        if number in self._bad or self._situation.is_down(number, self.now_s, self.stored):
+            await asyncio.sleep(0.005)
+            self.calls += 1
+            raise self._new_error()
+        await asyncio.sleep(self._durations.uniform(*self._situation.success_s))
 
     async def outcome(self, settings):
         known = inspect.signature(AsyncConsumer).parameters
         settings = {name: value for name, value in settings.items() if name in known}
         settings |= {"bootstrap_servers": "127.0.0.1:1", "value_deserializer": "json"}
         async with AsyncConsumer(TOPIC, group_id=GROUP, fetch_max_wait_ms=5_000, **settings) as one:
-            work = one.run_batches(self._handle, BATCH) if self._is_batch else one.run(self._handle)
+            if self._is_batch:
+                work = one.run_batches(self._handle, BATCH)
+            else:
+                work = one.run(self._handle, self.scenario.concurrency)
             running = asyncio.create_task(work)
             await self._feed()
         await running

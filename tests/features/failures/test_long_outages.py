@@ -73,6 +73,16 @@ def test_a_relapse_costs_no_record(form):
     assert outcome(Scenario(40, down(15)), form, kind=Relapsing).dead == []
 
 
+def test_one_success_does_not_end_an_outage():
+    class Flapping(World):
+        def _store(self, records, is_batch):
+            if self.stored and self.now_s < 20:
+                raise urllib.error.HTTPError("/", 500, "", {}, None)
+            super()._store(records, is_batch)
+
+    assert outcome(Scenario(8, down(3, http(500))), "async run", kind=Flapping).dead == []
+
+
 @BOTH_FORMS
 @pytest.mark.parametrize(("status", "count"), [(404, 100), (404, 5), (400, 100), (422, 11)])
 def test_an_unbroken_run_of_http_errors_waits(form, status, count):

@@ -33,6 +33,8 @@ IN_GATE = {
     "rate limit | refused | named batches | 10 ms backoff | 0",
     "size limit | 404 | batches | key order | 0",
     "flapping | 503 | run | pause_on_outage | 0",
+    "late successes, 16 calls of 2 s | 500 | run | default | 0",
+    "one success, 8 records | unknown | run | default | 0",
 }
 """Quick scenarios with every error, form and setting. The others are `long`."""
 

@@ -5,6 +5,7 @@ attempt. The allowances are made small, so that a run reaches them within a minu
 """
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import random
@@ -49,27 +50,31 @@ class Call:
 
 
 class LoggedWorld(World):
-    def __init__(self, loop, scenario):
+    def __init__(self, loop, scenario, failure_s):
         super().__init__(loop, scenario)
         self.log = []
+        self._failure_s = failure_s
+
+    @contextlib.contextmanager
+    def call(self, records):
+        """Yield the call's length. Its outcome is decided first, so it may succeed in an outage."""
+        numbers, began_s = [one.value["number"] for one in records], self.now_s
+        error = next(filter(None, (self.scenario.error(one, began_s) for one in numbers)), None)
+        yield self._failure_s if error else self.scenario.success_s
+        self.log.append(Call(numbers, records[0].attempt, began_s, self.now_s, bool(error)))
+        if error:
+            self.failures.update(numbers)
+            raise error
+        self.stored += numbers
 
     def start(self, consumer, form):
-        def finish(records, began_s):
-            numbers = [one.value["number"] for one in records]
-            call = Call(numbers, records[0].attempt, began_s, self.now_s, has_failed=True)
-            self.log.append(call)
-            self._store(records, is_batch=False)
-            call.has_failed = False
-
         def handle(given):
-            began_s = self.now_s
-            lockstep.sleep(self.scenario.success_s)
-            finish(given if "batches" in form else [given], began_s)
+            with self.call(given if "batches" in form else [given]) as seconds:
+                lockstep.sleep(seconds)
 
         async def handle_async(given):
-            began_s = self.now_s
-            await asyncio.sleep(self.scenario.success_s)
-            finish(given if "batches" in form else [given], began_s)
+            with self.call(given if "batches" in form else [given]) as seconds:
+                await asyncio.sleep(seconds)
 
         async def answer(record):
             try:
@@ -171,31 +176,40 @@ class Rules:
 def draw(seed):
     rng = random.Random(seed)
     error = rng.choice(list(ERRORS))
-    count = rng.choice((3, 12, 30))
+    count = rng.choice((3, 12, 30, 60))
     began_s = rng.choice((0, 0.2))
     ended_s = began_s + rng.choice((2, 9, 25, 45))
     share = rng.choice((0.1, 0.5, 1, 1))
     failing = {number for number in range(count) if rng.random() < share}
     every_s = rng.choice((0, 0, 0.5))
+    lucky_s = sorted(rng.uniform(began_s, ended_s) for _ in range(rng.choice((0, 1, 3))))
+
+    def error_of(number, now_s):
+        if number not in failing or not began_s <= now_s < ended_s:
+            return None
+        if lucky_s and lucky_s[0] <= now_s:  # one call gets through
+            del lucky_s[0]
+            return None
+        return ERRORS[error][1]()
+
     scenario = Scenario(
         count,
-        lambda number, now_s: (
-            ERRORS[error][1]() if number in failing and began_s <= now_s < ended_s else None
-        ),
+        error_of,
         keys=rng.choice((0, 1, 3, count)),
         sent_at_s=lambda number: number * every_s,
-        concurrency=rng.choice((1, 4)),
-        success_s=rng.choice((0.002, 0.05)),
+        concurrency=rng.choice((1, 4, 16)),
+        success_s=rng.choice((0.002, 0.05, 1.5)),
         partitions=1,
     )
-    return error, scenario, rng.choice(("exclusive", "exclusive", "shared"))
+    failure_s = rng.choice((0.002, scenario.success_s))
+    return error, scenario, failure_s, rng.choice(("exclusive", "exclusive", "shared"))
 
 
 def check(seed, form, monkeypatch):
     monkeypatch.setattr(allowances, "ALLOWANCES", SMALL)
-    error, scenario, mode = draw(seed)
+    error, scenario, failure_s, mode = draw(seed)
     with virtual_loop(1, seed) as loop:
-        world = LoggedWorld(loop, scenario).run(form, mode)
+        world = LoggedWorld(loop, scenario, failure_s).run(form, mode)
     has_key_order = mode != "shared" and scenario.keys > 0
     rules = Rules(error, scenario.key_of if has_key_order else lambda number: number)
     calls_of = defaultdict(list)
@@ -222,7 +236,7 @@ def check(seed, form, monkeypatch):
         if not (has_batches and rules.kind is Kind.OUTAGE and has_waited):
             assert has_waited == expected, (error, mode, call, vars(rules))
         (rules.has_waited.add if has_waited else rules.has_waited.discard)(call.numbers[0])
-        if has_waited:
+        if has_waited and (rules.kind is Kind.OUTAGE or call.numbers[0] in rules.row):
             rules.gap_s = min(max(2 * rules.gap_s, 0.01), 5)
         elif not later:
             assert call.attempt == 4

@@ -132,7 +132,7 @@ TABLE = {
         Scenario(80, always(HOOKS, refused), keys=20, settings={"max_pause_ms": 20_000}),
         dead=HOOKS,
         at_least_s=19,
-        calls=(108, 109),
+        calls=(108, 118),
         seconds=171,
     ),
     "a timeout with one attempt": Row(
@@ -151,7 +151,7 @@ TABLE = {
         seconds=2,
     ),
     # Outages
-    "a database restart": Row(Scenario(30, down(15), keys=10), calls=(41, 12), seconds=18),
+    "a database restart": Row(Scenario(30, down(15), keys=10), calls=(41, 13), seconds=18),
     "a restart with one key": Row(Scenario(30, down(5), keys=1), calls=(39, 10), seconds=10),
     "a restart under a trickle": Row(
         Scenario(12, down(4, since_s=0.9), keys=2, sent_at_s=lambda number: number / 2),
@@ -205,7 +205,7 @@ TABLE = {
     ),
     "an outage among ignored events": Row(
         Scenario(25, down(15, refused, only=ORDERS), sent_at_s=lambda number: number // 5 * 3),
-        calls=(48, 12),
+        calls=(48, 13),
         seconds=42,
     ),
     "a named outage among ignored events": Row(
@@ -215,7 +215,7 @@ TABLE = {
             sent_at_s=lambda number: number // 5 * 3,
             settings={"pause_on": [ConnectionError], "max_attempts": 2},
         ),
-        calls=(48, 12),
+        calls=(48, 13),
         seconds=42,
     ),
     "an outage long after an expired pause": Row(
@@ -226,7 +226,7 @@ TABLE = {
             settings={"retry_backoff_ms": 100, "max_pause_ms": 12_000},
         ),
         dead=[0],
-        calls=(36, 27),
+        calls=(36, 28),
         seconds=40,
     ),
     "an outage that never ends": Row(

@@ -11,7 +11,7 @@ from concurrent.futures import BrokenExecutor, ProcessPoolExecutor
 
 import pytest
 
-from ringlog.client import Admin, AsyncConsumer, EndNotReached
+from ringlog.client import Admin, AsyncConsumer, BatchProducer, EndNotReached
 from ringlog.client.group.failures.allowances import ALLOWANCES
 from tests.features.failures.test_long_outages import outcome
 from tests.features.failures.test_scenarios import Declined, always, down, http
@@ -177,6 +177,26 @@ def test_a_commit_of_offsets_ends_the_hour_of_a_key():
         3, error, keys=2, sent_at_s=(0, 0, 20).__getitem__, settings={"max_pause_ms": 10_000}
     )
     assert outcome(scenario, "", kind=Committing).dead == []
+
+
+def test_an_output_ends_the_hour_of_a_key_before_it_is_stored(broker):
+    """Record 0 uses up the key's time, and record 2 fails right after record 1 has succeeded."""
+    attempts = []
+
+    def handle(record):
+        if record.offset == 2:
+            attempts.append(record.attempt)
+        if record.offset == 0 or attempts == [1]:
+            raise ConnectionError
+        return b"a result"
+
+    make_topic(broker.address, TOPIC, 0)
+    make_topic(broker.address, "results", 0)
+    with BatchProducer(broker.address) as producer:
+        producer.send_many(TOPIC, [b"0", b"1", b"2"], keys=[b"k"] * 3)
+    with member(broker.address, max_pause_ms=200) as consumer:
+        consumer.run(handle, output="results", until_end=True)
+    assert attempts == [1, 1]
 
 
 def test_a_key_that_has_had_its_hour_waits_no_more():
