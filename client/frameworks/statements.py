@@ -6,6 +6,7 @@ figures. In those two cases the statements decide.
 """
 
 import re
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -17,6 +18,8 @@ _MAY_WRITE = re.compile(r"\bINTO\b|\b(?!(count|sum|min|max|avg|coalesce)\()\w+\(
 _CHANGE = re.compile(r"\s*(INSERT|UPDATE|DELETE)\b", re.IGNORECASE)
 _COUNTS_ROWS = re.compile(r"^\s*(UPDATE|DELETE)\b|\bIGNORE\b|\bDO NOTHING\b", re.IGNORECASE)
 """A plain INSERT that reports no row has been redirected by a trigger."""
+_DELETE = re.compile(r"\s*DELETE\b", re.IGNORECASE)
+_ROW_LOCK = re.compile(r"\bFOR\s+(UPDATE|SHARE|NO\s+KEY|KEY)\b", re.IGNORECASE)
 _SCHEMA_CHANGE = re.compile(r"\s*(CREATE|ALTER|DROP|GRANT|REVOKE)\b", re.IGNORECASE)
 _SAVEPOINT = re.compile(r"(RELEASE |ROLLBACK TO |)SAVEPOINT (\S+)")
 
@@ -32,13 +35,25 @@ class _Seen(NamedTuple):
 class _Transaction:
     """The statements of a connection's current transaction."""
 
-    def __init__(self, writes_before: int | None) -> None:
+    def __init__(self) -> None:
+        self.begin(None)
+
+    def begin(self, writes_before: int | None) -> None:
         self.writes_before = writes_before
         self.seen = _Seen()
         self.has_statements = False
-        self.has_tried = False
-        """Whether a write has been sent. The database may count it even if nothing came of it."""
+        self._changes = 0
+        self._empty_deletes = 0
+        self._has_row_lock = False
         self._savepoints: dict[str, _Seen] = {}
+
+    @property
+    def has_tried(self) -> bool:
+        """Whether the database may have counted a statement of which nothing came.
+
+        A DELETE of no row, as before a load with a raw cursor, counts only beside a row lock.
+        """
+        return self._changes > (0 if self._has_row_lock else self._empty_deletes)
 
     def before(self, statement: str, *, is_many: bool) -> None:
         self.has_statements = True
@@ -49,19 +64,23 @@ class _Transaction:
             elif (earlier := self._savepoints.pop(name, None)) and verb.startswith("ROLLBACK"):
                 self.seen = earlier
         elif _CHANGE.match(statement):
-            self.has_tried = True
+            self._changes += 1
             if is_many:  # a failure leaves the rows before it
                 self.seen = self.seen._replace(is_unclear=True)
         elif _SCHEMA_CHANGE.match(statement):
             self.seen = self.seen._replace(has_written=True)
         elif not _SELECT.fullmatch(statement) or _MAY_WRITE.search(statement):
             self.seen = self.seen._replace(is_unclear=True)
+        elif _ROW_LOCK.search(statement):
+            self._has_row_lock = True
 
     def after_change(self, statement: str, cursor: Any, dialect: str) -> None:
         if dialect == "sqlite" and cursor.description:  # RETURNING is counted as it is fetched
             self.seen = self.seen._replace(is_unclear=True)
         elif cursor.rowcount != 0 or not _COUNTS_ROWS.search(statement):
             self.seen = self.seen._replace(has_written=True)
+        elif _DELETE.match(statement):
+            self._empty_deletes += 1
 
 
 _transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
@@ -71,24 +90,28 @@ def follow(connection: Any, *, is_about_to_write: bool) -> None:
     """Note the statements of the transaction that a connection has just begun."""
     from sqlalchemy import event
 
-    if connection not in _transactions:  # a session may be bound to a lasting connection
-        event.listen(connection, "before_cursor_execute", _before)
-        event.listen(connection, "after_cursor_execute", _after)
+    transaction = _transactions.get(connection)
+    if transaction is None:  # a session may be bound to a lasting connection
+        transaction = _transactions[connection] = _Transaction()
+        # In SQLAlchemy 1.4, the listeners also hear copies of the connection, which are no keys.
+        event.listen(connection, "before_cursor_execute", partial(_before, transaction))
+        event.listen(connection, "after_cursor_execute", partial(_after, transaction))
     driver = connection.connection.dbapi_connection
     # On MySQL the count takes a query, which a transaction that begins with a write can spare.
     is_spared = is_about_to_write and drivers.is_mysql(driver)
-    _transactions[connection] = _Transaction(None if is_spared else drivers.count_writes(driver))
+    transaction.begin(None if is_spared else drivers.count_writes(driver))
 
 
-def _before(
-    connection: Any, _cursor: Any, statement: str, _values: Any, _context: Any, is_many: Any
+def _before(transaction: _Transaction, *arguments: Any) -> None:
+    _connection, _cursor, statement, _values, _context, is_many = arguments
+    transaction.before(statement, is_many=is_many)
+
+
+def _after(
+    transaction: _Transaction, connection: Any, cursor: Any, statement: str, *_: object
 ) -> None:
-    _transactions[connection].before(statement, is_many=is_many)
-
-
-def _after(connection: Any, cursor: Any, statement: str, *_: object) -> None:
     if _CHANGE.match(statement):
-        _transactions[connection].after_change(statement, cursor, connection.dialect.name)
+        transaction.after_change(statement, cursor, connection.dialect.name)
 
 
 def may_have_written(connection: Any) -> bool:

@@ -1,5 +1,6 @@
 """A Flask worker goes on after a call that has left a transaction open."""
 
+import copy
 import subprocess
 import sys
 import threading
@@ -161,6 +162,15 @@ def update_no_row(shop):
     shop.session.execute(sa.update(shop.Item).where(shop.Item.sold == 9).values(sold=10))
 
 
+def delete_no_row(shop):
+    shop.session.execute(sa.delete(shop.Item).where(shop.Item.sold == 9))
+
+
+def delete_no_row_and_lock(shop):
+    delete_no_row(shop)
+    lock(shop)
+
+
 def ignore_a_duplicate(shop):
     if shop.engine.dialect.name == "mariadb":
         shop.session.execute(sa.text("INSERT IGNORE INTO item (n) VALUES (1)"))
@@ -183,7 +193,17 @@ def fail_to_commit(shop):
 
 
 @pytest.mark.parametrize(
-    "use", [lock, count, update_no_row, ignore_a_duplicate, insert_in_a_savepoint, fail_to_commit]
+    "use",
+    [
+        lock,
+        count,
+        update_no_row,
+        delete_no_row,
+        delete_no_row_and_lock,
+        ignore_a_duplicate,
+        insert_in_a_savepoint,
+        fail_to_commit,
+    ],
 )
 @each_database
 def test_a_call_that_changes_nothing_needs_no_rollback(broker, shop, use):
@@ -228,6 +248,26 @@ def test_a_write_after_a_read_is_noticed(broker, shop, way):
     with pytest.raises(InvalidArgument, match="uncommitted writes"):
         run(broker, handle, 1)
     assert shop.stored() == []
+
+
+@each_database
+def test_a_load_by_a_cursor_after_deleting_no_row_is_noticed(broker, shop):
+    def handle(_):
+        delete_no_row(shop)
+        insert(shop.session.connection().connection, 2)
+
+    with pytest.raises(InvalidArgument, match="uncommitted writes"):
+        run(broker, handle, 1)
+
+
+def test_a_copy_of_the_sessions_connection_can_be_used(broker, shop):
+    def handle(record):
+        connection = copy.copy(shop.session.connection())  # as `execution_options` does in 1.4
+        connection.execute(sa.insert(shop.Item).values(n=record.offset))
+        shop.session.commit()
+
+    assert run(broker, handle, 2) == []
+    assert shop.stored() == [0, 1]
 
 
 @each_database
