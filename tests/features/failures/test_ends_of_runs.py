@@ -6,7 +6,7 @@ import multiprocessing
 import os
 import sys
 import threading
-from concurrent.futures import ProcessPoolExecutor, wait
+from concurrent.futures import BrokenExecutor, ProcessPoolExecutor, wait
 from contextlib import nullcontext
 
 import pytest
@@ -47,6 +47,37 @@ def test_a_pool_that_the_call_has_made_fails_only_its_record(broker, admin, subm
     with Consumer("in", **settings_of(broker, max_attempts=2)) as consumer:
         consumer.run(parse, until_end=True)
     assert dead_letters(admin) == [2]
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_pool_that_the_call_has_made_need_not_be_shut_down(broker, admin):
+    def parse(record):
+        if record.offset == 2:
+            pool = ProcessPoolExecutor(1, multiprocessing.get_context("fork"))
+            pool.submit(os._exit, 1).result()
+            pool.shutdown()
+
+    with Consumer("in", **settings_of(broker)) as consumer:
+        consumer.run(parse, until_end=True)
+    assert dead_letters(admin) == [2]
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_lasting_pool_ends_the_run_in_the_call_that_has_broken_it(broker, admin):
+    """If the next call ended it, the group would blame that call's record for the crash."""
+    called = []
+
+    def parse(record):
+        called.append(record.offset)
+        pool.submit(os._exit if record.offset == 2 else int, 1).result()
+
+    with (
+        ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool,
+        Consumer("in", **settings_of(broker)) as consumer,
+        pytest.raises(BrokenExecutor),
+    ):
+        consumer.run(parse, until_end=True)
+    assert called == [0, 1, 2]
 
 
 PANIC = type("PanicException", (BaseException,), {"__module__": "pyo3_runtime"})
