@@ -99,6 +99,8 @@ def _id_of(group: Group) -> str:
 
 
 def _is_busy(group: Group) -> bool:
+    if group.core.backlog.handlers:  # the calls of `run` know their group, unlike a view beside it
+        return False
     return any(one.blocks for one in group.core.in_flight.partitions.copy().values())
 
 

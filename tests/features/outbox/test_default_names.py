@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+from contextvars import Context
 from dataclasses import dataclass
 from itertools import islice
 
@@ -159,6 +160,16 @@ def test_a_direct_call_has_no_group(broker):
     with consumer_of(broker.address, "orders", group_id="shipments"):
         assert once(Record("orders", value=7))
     assert handled[-1].value == 7
+
+
+def test_a_direct_call_beside_a_run_has_no_group(broker):
+    make_topic(broker.address, "orders", records=1)
+    once = idempotent(MemoryStore(), key=str)(handle)
+    handled.clear()
+    for host in (1, 2):
+        with consumer_of(broker.address, "orders", group_id=f"cache-{host}") as consumer:
+            consumer.run(lambda _, host=host: Context().run(once, host), until_end=True)
+    assert handled == [1, 2]
 
 
 @dataclass
