@@ -386,6 +386,7 @@ def test_concurrent_changes_from_two_registries_are_each_applied_once(world: Reg
     assert len(one.view().topics) == 60
 
 
+@pytest.mark.own_process
 def test_close_deregisters_immediately_and_leaks_no_thread(world: Registries) -> None:
     before = set(threading.enumerate())  # may include a permanent pyzmq thread from earlier tests
     world.fetch()

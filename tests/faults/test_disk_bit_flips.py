@@ -31,6 +31,7 @@ def test_flipped_bit_is_repaired_and_never_served(path: str, place: str) -> None
     assert brokers.flushed_file(3, path) == brokers.flushed_file(1, path)
 
 
+@pytest.mark.own_process
 def test_corrupt_length_field_causes_no_large_allocation() -> None:
     bench = Bench()
     bench.create()

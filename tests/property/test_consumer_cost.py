@@ -92,6 +92,7 @@ def calls_of(partitions, settings):
 
 
 @pytest.mark.parametrize("mode", MODES)
+@pytest.mark.own_process
 def test_calls_do_not_grow_with_the_partitions(mode):
     narrow, wide = ([*map(total, calls_of(count, MODES[mode]))] for count in (6, 150))
     assert wide[0] <= 1.2 * narrow[0] <= 1.2 * 6 * 1_500
@@ -109,6 +110,7 @@ def test_the_session_is_rebuilt_after_a_cut_and_a_restart(mode):
 
 
 @pytest.mark.parametrize(("pause_s", "most_steps"), [(0.08, 1.3), (0.005, 0.5)])
+@pytest.mark.own_process
 def test_a_waiting_member_takes_few_steps_and_still_stores_its_acks(pause_s, most_steps):
     async def follow():
         async for record in consumer:

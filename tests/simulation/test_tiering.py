@@ -100,6 +100,7 @@ def test_invariants_hold_in_longer_runs(seed):
     run_or_fail(seed, 30_000)
 
 
+@pytest.mark.own_process
 def test_same_seed_gives_the_same_run_and_leaves_no_thread():
     before = set(threading.enumerate())
     assert run_or_fail(6, 1_000) == run_or_fail(6, 1_000)

@@ -60,6 +60,7 @@ def test_a_publisher_warns_once_of_each_ignored_setting(shop):
 
 
 @pytest.mark.parametrize("keys", [False, True])
+@pytest.mark.own_process
 def test_a_setting_that_should_protect_tasks_needs_a_key_file(keys, monkeypatch):
     def send(url="ringlog://{}", **settings):
         with Celery(broker=url.format(broker.address), set_as_current=False, **settings) as app:

@@ -6,6 +6,8 @@ Records that are still buffered when the event loop ends are delivered.
 import asyncio
 import threading
 
+import pytest
+
 from ringlog.client import Admin, AsyncBatchProducer, AsyncConsumer, Record
 from tests.fixtures.clients import make_topic
 from tests.fixtures.looped import looped
@@ -69,6 +71,7 @@ async def test_cancelled_calls_lose_and_duplicate_nothing(address: str) -> None:
 
 
 @looped
+@pytest.mark.own_process
 async def test_concurrent_calls_start_no_threads(address: str) -> None:
     topic = make_topic(address, "concurrent")
     async with (

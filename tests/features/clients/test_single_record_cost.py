@@ -64,6 +64,7 @@ def address(broker):
 
 
 @pytest.mark.parametrize("kind", [InProcessBroker, SecuredBroker])
+@pytest.mark.own_process
 def test_a_paced_send_stays_on_its_thread(kind, tmp_path, monkeypatch):
     monkeypatch.setattr(lone_sender, "TIMEOUT_MS", 20_000)
     costs = []
@@ -82,6 +83,7 @@ def test_a_paced_send_stays_on_its_thread(kind, tmp_path, monkeypatch):
     assert threads == {threading.get_ident()}
 
 
+@pytest.mark.own_process
 def test_an_asyncio_send_needs_no_iteration(address, monkeypatch):
     monkeypatch.setattr(lone_sender, "TIMEOUT_MS", 20_000)
 
@@ -127,6 +129,7 @@ def consume_asyncio(settings, on_record):
 
 @pytest.mark.parametrize("group_id", [None, "g"])
 @pytest.mark.parametrize("consume", [consume_blocking, consume_shared, consume_asyncio])
+@pytest.mark.own_process
 def test_a_record_is_delivered_before_the_bookkeeping(address, consume, group_id, monkeypatch):
     monkeypatch.setattr(io_driver, "HANDOVER_MS", 600_000)  # so only the next poll can end it
     settings = {"bootstrap_servers": address, "group_id": group_id, "auto_offset_reset": "earliest"}
@@ -149,6 +152,7 @@ def test_a_record_is_delivered_before_the_bookkeeping(address, consume, group_id
     assert len(python) - python.count("_NativeRLock.__enter__") <= 180, " ".join(python)
 
 
+@pytest.mark.own_process
 def test_fetching_continues_while_the_application_is_busy(address):
     with BatchProducer(address) as producer:
         producer.send(*RECORD).result()
@@ -160,6 +164,7 @@ def test_fetching_continues_while_the_application_is_busy(address):
             until(lambda: "Fetcher._on_data" in calls.python)
 
 
+@pytest.mark.own_process
 def test_taking_leased_records_does_not_wake_a_lingering_member(address, monkeypatch):
     monkeypatch.setattr(io_driver, "HANDOVER_BYTES", 0)  # a handover would hide the wake-up
     settings = {"group_id": "g", "group_mode": "shared", "lease_linger_ms": 200}
@@ -181,6 +186,7 @@ def test_taking_leased_records_does_not_wake_a_lingering_member(address, monkeyp
 
 
 @pytest.mark.parametrize("consume", [consume_blocking, consume_shared, consume_asyncio])
+@pytest.mark.own_process
 def test_a_member_that_keeps_up_takes_a_lease_without_a_full_step(address, consume, monkeypatch):
     for module in (member, group_driver):
         monkeypatch.setattr(module, "TICK_MS", 600_000)  # a tick would fall into some records
@@ -202,6 +208,7 @@ def test_a_member_that_keeps_up_takes_a_lease_without_a_full_step(address, consu
     )
 
 
+@pytest.mark.own_process
 def test_a_stored_ack_runs_neither_the_fetcher_nor_the_group(address, monkeypatch):
     for module in (member, group_driver):
         monkeypatch.setattr(module, "TICK_MS", 300)  # so that the response comes before the tick

@@ -231,6 +231,7 @@ def test_listings_of_dead_letters_are_whole(shop, capfd):
     assert shop.command(capfd, "dlq", "show", "t", "g").count("@") == 1_100
 
 
+@pytest.mark.own_process
 def test_a_search_keeps_few_dead_letters_in_memory(shop, capfd, monkeypatch):
     monkeypatch.setattr(dead_letter_scan, "BUFFER_BYTES", 300_000)
     shop.admin.create_topic("t", 2)

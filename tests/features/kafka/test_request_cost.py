@@ -5,6 +5,8 @@ import re
 import sys
 import threading
 
+import pytest
+
 from ringlog.broker.kafka.messages import core
 from tests.features.kafka.secured import SecuredKafkaBroker
 from tests.features.kafka.wire import batch, frame, produce_request
@@ -24,6 +26,7 @@ def on_reactor(broker, call):
     assert done.wait(20)
 
 
+@pytest.mark.own_process
 def test_waiting_requests_share_reads_and_flushes_and_need_few_calls(broker):
     calls = collections.Counter()
 
@@ -64,16 +67,19 @@ def calls_per_request(broker, produce):
     return calls.total() / REQUESTS
 
 
+@pytest.mark.own_process
 def test_a_kafka_request_needs_few_calls(broker):
     with broker.wire() as wire:
         assert calls_per_request(broker, lambda data: wire.produce(data).base_offset) < 60
 
 
+@pytest.mark.own_process
 def test_a_native_request_needs_few_calls(broker):
     with broker.client() as client:
         assert calls_per_request(broker, lambda data: client.produce("t", data)) < 44
 
 
+@pytest.mark.own_process
 def test_tls_a_login_and_acls_add_few_calls(tmp_path):
     with SecuredKafkaBroker(tmp_path, **kafka_tls(tmp_path)) as broker:
         broker.create_topic("t")

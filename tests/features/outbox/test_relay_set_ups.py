@@ -229,6 +229,7 @@ def test_statement_that_is_merely_slow_finishes(shop, monkeypatch, driver):
         assert database.failures >= 1
 
 
+@pytest.mark.own_process
 def test_connection_that_is_merely_slow_is_used(small_shop, monkeypatch):
     monkeypatch.setattr(deadlines, "DEADLINE_MS", 100)
     engine = sa.create_engine(small_shop.url)

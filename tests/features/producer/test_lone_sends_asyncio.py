@@ -181,6 +181,7 @@ def test_pubsub_sends_a_lone_message_from_its_loop(broker, direct, tmp_path):
     asyncio.run(main())
 
 
+@pytest.mark.own_process
 def test_pubsub_closes_although_the_loop_of_a_send_has_stopped(service, tmp_path):
     threads = set(threading.enumerate())
     pubsub = get_async_pubsub(

@@ -3,6 +3,8 @@
 import sys
 from types import FrameType
 
+import pytest
+
 from ringlog.client.protocol.messages import MetadataResponse, PartitionMetadata, TopicMetadata
 from tests.unit.client.producer_world import World
 
@@ -34,6 +36,7 @@ def calls_per_record(topics: int) -> float:
     return calls / 100
 
 
+@pytest.mark.own_process
 def test_send_is_as_cheap_with_5000_topics_as_with_5() -> None:
     """Count function calls instead of time, so that machine load does not matter."""
     assert calls_per_record(5_000) < 1.1 * calls_per_record(5)

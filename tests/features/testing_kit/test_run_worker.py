@@ -102,6 +102,7 @@ def test_batches_are_full():
     assert [len(one) for one in batches] == [100, 100, 50]
 
 
+@pytest.mark.own_process
 def test_the_lifespan_is_open_during_the_calls_and_nothing_is_left_running():
     events, opened = [], []
 

@@ -38,7 +38,7 @@ def assert_few_calls(work):
 @pytest.mark.parametrize(
     ("serializer", "value"), [(None, b"value"), (None, "text"), ("json", {"a": [1, 2.5, None]})]
 )
-@pytest.mark.usefixtures("no_workers")
+@pytest.mark.own_process
 def test_sends(broker, serializer, value):
     with Admin(broker.address) as admin:
         admin.create_topic("t")
@@ -50,12 +50,14 @@ def test_sends(broker, serializer, value):
         assert_few_calls(lambda: producer.send_many("t", [value] * COUNT, [b"key"] * COUNT))
 
 
+@pytest.mark.own_process
 def test_validating_and_decoding():
     batch = encode_batch([b"value"] * COUNT, headers=[[("n", b"%d" % n)] for n in ROWS])
     assert_few_calls(lambda: check_some([memoryview(batch)]))
     assert_few_calls(lambda: list(time_slice(iter(decode_records(batch)), None, 10**12)))
 
 
+@pytest.mark.own_process
 def test_acks(broker):
     where = TopicPartition("t", 0)
     block = Block(where, 0, COUNT, attempt=1, serial=1, poll_batch=None, from_range_reader=False)
@@ -66,6 +68,7 @@ def test_acks(broker):
 
 
 @pytest.mark.parametrize("form", ["run", "run_batches"])
+@pytest.mark.own_process
 def test_text_keys_and_returned_values(broker, form):
     with Admin(broker.address) as admin:
         admin.create_topic("t", partitions=1)

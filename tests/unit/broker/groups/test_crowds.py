@@ -62,6 +62,7 @@ def calls_for_a_job(idle, idle_topic):
 
 
 @pytest.mark.parametrize("idle_topic", [TOPIC, "other"])
+@pytest.mark.own_process
 def test_job_goes_to_the_longest_waiting_worker_and_visits_no_idle_ones(idle_topic):
     assert calls_for_a_job(100, idle_topic) < calls_for_a_job(10, idle_topic) + 30
 
@@ -88,6 +89,7 @@ def test_worker_that_subscribes_while_it_waits_gets_the_new_topic():
     leases_one(bench, reply)
 
 
+@pytest.mark.own_process
 def test_groups_share_one_table_of_topics_even_after_their_members_left():
     bench, _, _ = group_broker(1)
     bench.create("marker-of-a-table", 1)
@@ -107,6 +109,7 @@ def test_groups_share_one_table_of_topics_even_after_their_members_left():
 
 
 @pytest.mark.parametrize(("is_heard", "most_checks"), [(True, 2), (False, 15)])
+@pytest.mark.own_process
 def test_group_does_not_keep_checking_its_sessions_during_a_backlog(is_heard, most_checks):
     bench, _, _ = group_broker(1)
     member = ScriptedMember(bench)

@@ -196,6 +196,7 @@ def test_a_mirrored_group_is_idle_until_its_progress_changes():
     assert (idleness(bench), committed(bench)) == ({GROUP: False}, {0: 6})
 
 
+@pytest.mark.own_process
 def test_idle_groups_take_little_memory():
     def group_bytes():
         gc.collect()

@@ -57,6 +57,7 @@ def calls_for_a_record(partitions):
     return calls, client.asked
 
 
+@pytest.mark.own_process
 def test_record_is_leased_without_a_pause_and_costs_the_same_in_a_wide_group(is_remote):
     (narrow, _), (wide, asked) = calls_for_a_record(2), calls_for_a_record(60)
     assert wide < narrow + 30

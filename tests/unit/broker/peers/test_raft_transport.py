@@ -58,6 +58,7 @@ def arrive(side: Side, *messages: Addressed, sender: int = PEER, of: str | None 
     side.links.on_frames(sender, directory(sender) if of is None else of, frames)
 
 
+@pytest.mark.own_process
 def test_cost_of_registering_a_replica_is_independent_of_their_number(
     side: Side, clock: Clock
 ) -> None:

@@ -2,6 +2,8 @@
 
 import sys
 
+import pytest
+
 from ringlog.client.protocol import messages as m
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
 from ringlog.replication.state import RaftSettings
@@ -37,6 +39,7 @@ def idle_calls(cluster):
     return calls
 
 
+@pytest.mark.own_process
 def test_idle_partitions_cost_no_calls():
     cluster = sleeping_cluster()
     narrow = idle_calls(cluster)

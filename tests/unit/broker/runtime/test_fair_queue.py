@@ -81,6 +81,7 @@ def test_lookups_of_a_closed_connection_are_skipped(bench: Bench) -> None:
     assert all(reply.body is not None for reply in other)
 
 
+@pytest.mark.own_process
 def test_fetches_waiting_for_a_worker_hold_no_records(bench: Bench) -> None:
     bench.disk.cold = False
     bench.create("hot")

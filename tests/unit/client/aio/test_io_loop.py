@@ -59,6 +59,7 @@ def unused_port() -> int:
 
 
 @looped
+@pytest.mark.own_process
 async def test_calls_complete_without_a_thread_per_call() -> None:
     with ScriptedBroker({"t": 1}) as broker:
         client = client_of(broker.address)

@@ -96,7 +96,7 @@ def test_acknowledging_a_non_record_explains_the_expected_argument(world: World,
 
 def test_commit_too_large_for_one_request_is_split() -> None:
     world = World(300)
-    with world.consumer() as consumer:
+    with world.broker, world.consumer() as consumer:
         everything = {TopicPartition("t", partition): 0 for partition in range(300)}
         assert consumer.assignment == set(everything)
         consumer.commit({**everything, ZERO: 7}, metadata="m" * 4_096)

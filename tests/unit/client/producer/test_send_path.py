@@ -214,7 +214,7 @@ def test_health_is_stuck_if_a_full_disk_prevents_topic_creation() -> None:
 
 
 @pytest.mark.parametrize("kind", ["headers", "timestamp_ms"])
-@pytest.mark.usefixtures("no_workers")
+@pytest.mark.own_process
 def test_small_records_with_headers_or_timestamps_stay_within_buffer_memory(kind: str) -> None:
     def fill(send_path) -> None:
         topic = send_path.topics["t"] = Topic("t", 1, [0])

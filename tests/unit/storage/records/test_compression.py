@@ -149,6 +149,7 @@ def test_size_limit_is_inclusive(codec: int, pack: Callable[[bytes], bytes]) -> 
 
 
 @pytest.mark.parametrize(("codec", "pack"), PACKERS)
+@pytest.mark.own_process
 def test_bomb_uses_no_more_memory_than_the_limit(
     codec: int, pack: Callable[[bytes], bytes]
 ) -> None:

@@ -70,6 +70,7 @@ def test_history_stays_small_with_many_producers() -> None:
         assert SPAN_BATCHES <= len(history._batches) <= 2 * SPAN_BATCHES
 
 
+@pytest.mark.own_process
 def test_inactive_producer_takes_a_few_hundred_bytes() -> None:
     tracemalloc.start()
     try:

@@ -333,6 +333,7 @@ def test_out_of_range_error_has_the_high_watermark_at_the_time_of_the_check(benc
     assert row.high_watermark == 0
 
 
+@pytest.mark.own_process
 def test_waiting_fetch_holds_no_records(bench: Bench) -> None:
     bench.produce(sized(200_000))
     tracemalloc.start()

@@ -177,7 +177,7 @@ def test_unprintable_exception_is_reported_by_its_type() -> None:
 
 @pytest.mark.parametrize("error", [SystemExit(3), BaseException(), KeyboardInterrupt()])
 @pytest.mark.parametrize("concurrency", [1, 3])
-@pytest.mark.usefixtures("no_workers")
+@pytest.mark.own_process
 def test_base_exception_ends_the_run(error: BaseException, concurrency: int) -> None:
     consumer = RecordingConsumer()
     ready = PrefetchedRecords(*(record(offset, b"k") for offset in range(9)))

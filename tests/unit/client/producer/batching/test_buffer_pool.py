@@ -238,6 +238,7 @@ def test_continuously_sending_threads_are_served_fairly() -> None:
 
 
 @pytest.mark.parametrize("is_encoded", [False, True])
+@pytest.mark.own_process
 def test_tiny_batches_use_no_more_memory_than_buffer_memory(is_encoded: bool) -> None:
     world = World(batch_size=1, buffer_memory=2 << 20, max_block_ms=0)
     tracemalloc.start()

@@ -63,6 +63,7 @@ def test_oversized_record_is_reported_by_number() -> None:
         cut(b"a\nb\n" + b"x" * 30, b"\n", 4, 10)
 
 
+@pytest.mark.own_process
 def test_long_record_in_small_chunks_uses_bounded_memory() -> None:
     content = b"x" * 1_000_000
     tracemalloc.start()

@@ -301,6 +301,7 @@ def test_deep_nesting_is_an_error_and_no_crash(shell):
     assert values(shell) == [{"next": {"next": None}}]
 
 
+@pytest.mark.own_process
 def test_memory_does_not_grow_with_the_file():
     header, _, block = avro_file("string", ["x" * 1000] * 100, sync_interval=1 << 20).partition(
         SYNC
