@@ -28,7 +28,7 @@ _WRITTEN_AS_TEXT: dict[type, type] = {
     inspect.TimeType: time,
     inspect.TimeDeltaType: timedelta,
 }
-"""Pydantic may read their text as a `str`. For the text of a UUID, it prefers the UUID."""
+"""Pydantic reads their text as a `str` if that comes first in the union. It prefers a UUID."""
 
 
 class LookAlike(TypeError):
@@ -134,13 +134,14 @@ def _has_union_with_text(hint: object, seen: set[object], *, is_in_model: bool) 
 
 
 def classes_beside_text(info: inspect.Type) -> tuple[type, ...]:
-    """Return the classes in a type that are written as text, and share a union with `str`."""
+    """Return the classes in a type that are written as text, and follow `str` in a union."""
     found: list[type] = []
     for part in vt.parts(info, set()):
         if isinstance(part, inspect.UnionType):
-            kinds = set(map(type, vt.options(part)))
+            kinds = list(map(type, vt.options(part)))
             if inspect.StrType in kinds:
-                found += [cls for kind, cls in _WRITTEN_AS_TEXT.items() if kind in kinds]
+                later = kinds[kinds.index(inspect.StrType) :]
+                found += [cls for kind, cls in _WRITTEN_AS_TEXT.items() if kind in later]
     return tuple(found)
 
 

@@ -1,7 +1,7 @@
 """A value that JSON writes as text is refused where it would arrive as a `str`."""
 
 from dataclasses import dataclass
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import StrEnum
 from typing import Any, Literal
@@ -50,6 +50,7 @@ class Size(StrEnum):
         (pydantic.RootModel[str | Decimal], "free", PRICE),
         (str | datetime, "never", datetime(2026, 1, 31, tzinfo=UTC)),
         (str | date, "never", date(2026, 1, 31)),
+        (date | str | Decimal, "never", PRICE),
     ],
 )
 def test_every_such_value_is_refused(hint, text, value):
@@ -108,6 +109,25 @@ def test_similar_values_are_sent(hint, value, received):
     to_json = JsonSerializer()
     for _ in range(2):
         assert typed_deserializer(model, None)(to_json(model(x=value))).x == received
+
+
+@pytest.mark.parametrize(
+    "value", [PRICE, date(2026, 1, 31), datetime(2026, 1, 31, tzinfo=UTC), time(9), timedelta(1)]
+)
+def test_only_the_first_value_is_read_back_if_str_comes_last(value):
+    reads = []
+
+    class Model(pydantic.BaseModel):
+        x: type(value) | str
+
+        def model_post_init(self, _context):
+            reads.append(self.x)
+
+    model = Model(x=value)
+    to_json = JsonSerializer()
+    for _ in range(3):
+        to_json(model)
+    assert reads == [value, value]  # its creation, and one read
 
 
 def test_a_field_with_its_own_serializer_is_meant_to_change():
