@@ -20,6 +20,7 @@ AND (locktype = 'object' OR locktype = 'relation'
 _MYSQL_WRITES = """
 SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')
 """
+_MYSQL_TEMPORARY_TABLES = "SHOW SESSION STATUS WHERE Variable_name = 'Created_tmp_tables'"
 
 
 def _libpq_status(driver: Any) -> int | None:
@@ -77,8 +78,20 @@ def count_writes(driver: Any) -> int | None:
 
 def count_mysql_writes(driver: Any) -> int | None:
     """Like `count_writes`, for any connection that is known to be MySQL's."""
+    return _sum_of_counters(driver, _MYSQL_WRITES)
+
+
+def count_mysql_temporary_tables(driver: Any) -> int | None:
+    """Return how many tables the server has made for a connection's `GROUP BY`, `UNION` and such.
+
+    MySQL counts their rows as writes. MariaDB does not.
+    """
+    return _sum_of_counters(driver, _MYSQL_TEMPORARY_TABLES)
+
+
+def _sum_of_counters(driver: Any, statement: str) -> int | None:
     with suppress(Exception):  # a proxy may lack these counters
-        if rows := _query(driver, _MYSQL_WRITES):
+        if rows := _query(driver, statement):
             return sum(int(row["Value"] if isinstance(row, dict) else row[1]) for row in rows)
     return None
 

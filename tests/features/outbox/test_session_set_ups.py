@@ -264,6 +264,19 @@ def test_mariadb_tells_of_a_hidden_write_in_a_nested_context(shop, use, is_write
     assert_judged(shop, use, is_write)
 
 
+def group_as_on_mysql(session):
+    """Raise both counters, as the `GROUP BY` alone does on MySQL."""
+    session.get_bind().dialect.is_mariadb = False
+    session.execute(sa.text("SELECT seq % 3 AS rest, count(*) FROM seq_1_to_9 GROUP BY rest"))
+    session.connection().connection.cursor().execute("CREATE TEMPORARY TABLE rests SELECT 1")
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_rows_of_a_querys_temporary_table_are_no_write_on_mysql(shop):
+    assert_judged(shop, group_as_on_mysql, is_write=False)
+
+
 def assert_judged(shop, use, is_write):
     app = flask.Flask("shop")
     app.config["SQLALCHEMY_DATABASE_URI"] = shop.url
