@@ -38,7 +38,7 @@ class _Transaction:
     def __init__(self) -> None:
         self.begin(None)
 
-    def begin(self, writes_before: int | None) -> None:
+    def begin(self, writes_before: drivers.WriteCount | None) -> None:
         self.writes_before = writes_before
         self.seen = _Seen()
         self.has_statements = False

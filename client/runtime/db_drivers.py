@@ -2,7 +2,7 @@
 # ruff: noqa: ANN401  each driver has classes of its own
 
 from contextlib import closing, suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from ringlog.client.errors import InvalidArgument
 
@@ -17,10 +17,25 @@ SELECT 1 FROM pg_locks WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg
 AND (locktype = 'object' OR locktype = 'relation'
      AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')) LIMIT 1
 """
-_MYSQL_WRITES = """
-SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')
+_MYSQL_COUNTERS = """
+SHOW SESSION STATUS WHERE Variable_name IN (
+    'Handler_write', 'Handler_update', 'Handler_delete', 'Created_tmp_tables', 'Handler_tmp_write'
+)
 """
-_MYSQL_TEMPORARY_TABLES = "SHOW SESSION STATUS WHERE Variable_name = 'Created_tmp_tables'"
+
+
+class WriteCount(NamedTuple):
+    """How many rows a connection has written so far, committed or not."""
+
+    rows: int
+    temporary_tables: int = 0
+    """The tables for `GROUP BY`, `UNION` and such, if the server counts their rows."""
+
+    def has_grown(self, before: WriteCount) -> bool | None:
+        """Return whether rows were written since `before`, or None if a read can explain it."""
+        if self.rows == before.rows:
+            return False
+        return True if self.temporary_tables == before.temporary_tables else None
 
 
 def _libpq_status(driver: Any) -> int | None:
@@ -66,37 +81,26 @@ def is_in_transaction(driver: Any) -> bool:
     return True
 
 
-def count_writes(driver: Any) -> int | None:
-    """Return how many rows a connection has written so far, committed or not, if that is known.
-
-    On MySQL, this sends a query.
-    """
-    if not is_mysql(driver):
-        return getattr(driver, "total_changes", None) if is_open(driver) else None  # SQLite's
-    return count_mysql_writes(driver)
+def count_writes(driver: Any) -> WriteCount | None:
+    """Return what a connection has written so far, if known. On MySQL, this sends a query."""
+    if is_mysql(driver):
+        return count_mysql_writes(driver)
+    rows = getattr(driver, "total_changes", None) if is_open(driver) else None  # SQLite's
+    return None if rows is None else WriteCount(rows)
 
 
-def count_mysql_writes(driver: Any) -> int | None:
+def count_mysql_writes(driver: Any) -> WriteCount | None:
     """Like `count_writes`, for any connection that is known to be MySQL's."""
-    return _sum_of_counters(driver, _MYSQL_WRITES)
-
-
-def count_mysql_temporary_tables(driver: Any) -> int | None:
-    """Return how many tables the server has made for a connection's `GROUP BY`, `UNION` and such.
-
-    MySQL counts their rows as writes. MariaDB does not.
-    """
-    return _sum_of_counters(driver, _MYSQL_TEMPORARY_TABLES)
-
-
-def _sum_of_counters(driver: Any, statement: str) -> int | None:
     with suppress(Exception):  # a proxy may lack these counters
-        if rows := _query(driver, statement):
-            return sum(int(row["Value"] if isinstance(row, dict) else row[1]) for row in rows)
+        found = _query(driver, _MYSQL_COUNTERS)
+        counters = dict(row.values() if isinstance(row, dict) else row for row in found)
+        rows = sum(int(counters[f"Handler_{verb}"]) for verb in ("write", "update", "delete"))
+        counts_apart = "Handler_tmp_write" in counters
+        return WriteCount(rows, 0 if counts_apart else int(counters["Created_tmp_tables"]))
     return None
 
 
-def has_written(driver: Any, writes_before: int | None) -> bool | None:
+def has_written(driver: Any, writes_before: WriteCount | None) -> bool | None:
     """Ask the database whether the open transaction has written. None means that it cannot tell.
 
     Reads and row locks do not count, but a write that has changed nothing may. `writes_before` is
@@ -107,8 +111,8 @@ def has_written(driver: Any, writes_before: int | None) -> bool | None:
     if (writes := count_writes(driver)) is None:
         return None
     if writes_before is None:  # SQLite does not count DDL, which MySQL commits at once
-        return False if writes == 0 and is_mysql(driver) else None
-    return writes != writes_before
+        return False if writes.rows == 0 and is_mysql(driver) else None
+    return writes.has_grown(writes_before)
 
 
 def has_postgresql_writes(driver: Any) -> bool:
@@ -116,7 +120,7 @@ def has_postgresql_writes(driver: Any) -> bool:
     return bool(_query(driver, _POSTGRESQL_WRITES))
 
 
-def may_have_written(driver: Any, writes_before: int | None) -> bool:
+def may_have_written(driver: Any, writes_before: WriteCount | None) -> bool:
     """Return False if a connection certainly has no write to commit. See `has_written`."""
     return is_in_transaction(driver) and has_written(driver, writes_before) is not False
 

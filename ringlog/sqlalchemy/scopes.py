@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NoReturn
 from weakref import WeakSet
 
 from sqlalchemy import Connection, event
@@ -19,7 +19,7 @@ from sqlalchemy.orm.attributes import instance_state
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.db_drivers import (
-    count_mysql_temporary_tables,
+    WriteCount,
     count_mysql_writes,
     has_postgresql_writes,
 )
@@ -34,27 +34,6 @@ def _refuse(*_: object) -> NoReturn:
     )
 
 
-class _MySQLCounts(NamedTuple):
-    """What a connection to MySQL or MariaDB has done so far."""
-
-    writes: int | None
-    temporary_tables: int | None
-    """Only those whose rows count as writes."""
-
-    def has_written_since(self, before: _MySQLCounts) -> bool:
-        """Return False if a read can explain the difference."""
-        if self.writes is None or before.writes is None:
-            return False
-        return self.writes > before.writes and self.temporary_tables == before.temporary_tables
-
-
-def _mysql_counts(connection: Connection) -> _MySQLCounts:
-    driver = connection.connection
-    is_mariadb = getattr(connection.dialect, "is_mariadb", False)
-    tables = 0 if is_mariadb else count_mysql_temporary_tables(driver)
-    return _MySQLCounts(count_mysql_writes(driver), tables)
-
-
 class _OtherTransaction:
     """A transaction of another session. It may have been closed by the time that it is checked."""
 
@@ -64,7 +43,7 @@ class _OtherTransaction:
         self.writes = writes_of(transaction)
         self.dropped: list[object] = []
         """The objects that were new or changed when they left the session."""
-        self.connections: dict[Connection, _MySQLCounts | None] = {}
+        self.connections: dict[Connection, WriteCount | None] = {}
         """Those that can tell of a hidden write, on MySQL with their earlier counts."""
         self._session = session
         # Closing a session replaces this and leaves it filled. No event tells of an object that is
@@ -84,7 +63,8 @@ class _OtherTransaction:
             if connection.dialect.name == "postgresql":
                 self.writes.has_any = has_postgresql_writes(connection.connection)
             elif (before := self.connections[connection]) is not None:
-                self.writes.has_any = _mysql_counts(connection).has_written_since(before)
+                now = count_mysql_writes(connection.connection)
+                self.writes.has_any = bool(now and now.has_grown(before))
 
     def has_writes(self, own: Session) -> bool:
         """Return True if there is a write that has not moved to the session `own`."""
@@ -153,7 +133,7 @@ class ScopeWatch:
         if begun.parent is None and used.dialect.name in {"postgresql", "mysql", "mariadb"}:
             other = self._latest[session]
             is_mysql = used.dialect.name != "postgresql"
-            other.connections[used] = _mysql_counts(used) if is_mysql else None
+            other.connections[used] = count_mysql_writes(used.connection) if is_mysql else None
             event.listen(used, "rollback", other.find_hidden_write, once=True)
 
     def _on_drop(self, session: Session, instance: object) -> None:

@@ -14,6 +14,7 @@ from flask import g
 from ringlog.client import Admin, BatchProducer, InvalidArgument, UnknownTopic
 from tests.features.frameworks.test_flask import MYSQL, driver, each_database, insert, run, shop
 from tests.fixtures.clients import consumer_of, make_topic
+from tests.fixtures.mariadb import count_as_mysql
 from tests.fixtures.processes import environment
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -258,6 +259,18 @@ def test_a_load_by_a_cursor_after_deleting_no_row_is_noticed(broker, shop):
 
     with pytest.raises(InvalidArgument, match="uncommitted writes"):
         run(broker, handle, 1)
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("driver", ["pymysql"])
+def test_a_query_that_groups_is_no_write_on_mysql(broker, shop, monkeypatch):
+    def handle(_):
+        shop.session.execute(sa.text("SELECT seq % 3 AS rest FROM seq_1_to_9 GROUP BY rest"))
+        # On MySQL, the query alone raises the count of written rows.
+        shop.session.connection().connection.cursor().execute("CREATE TEMPORARY TABLE t SELECT 1")
+
+    count_as_mysql(monkeypatch)
+    assert run(broker, handle, 1) == []
 
 
 def test_a_copy_of_the_sessions_connection_can_be_used(broker, shop):

@@ -15,6 +15,7 @@ from ringlog.client import AsyncConsumer, Consumer, InvalidArgument, Record, Rin
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, SQLAlchemyStore
 from tests.features.outbox.shop import Account, Base, Shop, outbox
+from tests.fixtures.mariadb import count_as_mysql
 
 RECORD = Record(topic="orders", offset=1)
 
@@ -266,14 +267,14 @@ def test_mariadb_tells_of_a_hidden_write_in_a_nested_context(shop, use, is_write
 
 def group_as_on_mysql(session):
     """Raise both counters, as the `GROUP BY` alone does on MySQL."""
-    session.get_bind().dialect.is_mariadb = False
     session.execute(sa.text("SELECT seq % 3 AS rest, count(*) FROM seq_1_to_9 GROUP BY rest"))
     session.connection().connection.cursor().execute("CREATE TEMPORARY TABLE rests SELECT 1")
 
 
 @pytest.mark.peers
 @pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
-def test_rows_of_a_querys_temporary_table_are_no_write_on_mysql(shop):
+def test_rows_of_a_querys_temporary_table_are_no_write_on_mysql(shop, monkeypatch):
+    count_as_mysql(monkeypatch)
     assert_judged(shop, group_as_on_mysql, is_write=False)
 
 
