@@ -92,8 +92,10 @@ def count_writes(driver: Any) -> WriteCount | None:
 def count_mysql_writes(driver: Any) -> WriteCount | None:
     """Like `count_writes`, for any connection that is known to be MySQL's."""
     with suppress(Exception):  # a proxy may lack these counters
-        found = _query(driver, _MYSQL_COUNTERS)
-        counters = dict(row.values() if isinstance(row, dict) else row for row in found)
+        counters: dict[str, str] = {}
+        for row in _query(driver, _MYSQL_COUNTERS):
+            name, value = row.values() if isinstance(row, dict) else row
+            counters[name] = value
         rows = sum(int(counters[f"Handler_{verb}"]) for verb in ("write", "update", "delete"))
         counts_apart = "Handler_tmp_write" in counters
         return WriteCount(rows, 0 if counts_apart else int(counters["Created_tmp_tables"]))
