@@ -155,6 +155,27 @@ def test_a_keys_success_ends_its_hour():
     assert outcome(scenario, "async run").dead == [0]
 
 
+@pytest.mark.parametrize(
+    "bad", [range(20, 170), [*range(0, 327, 3), 327, 328, 329]], ids=["a run", "scattered"]
+)
+def test_a_job_ends_although_only_bad_records_are_left(bad):
+    """They are more than the job's allowance, but many others have succeeded since they failed."""
+
+    class Job(World):
+        def start(self, consumer, _form):
+            async def handle(record):
+                await asyncio.sleep(0.002)
+                self._store([record], is_batch=False)
+
+            self._send(range(self.scenario.count))
+            self._send = lambda _: None
+            return asyncio.create_task(consumer.run(handle, until_end=True))
+
+    world = outcome(Scenario(330, always(bad, http(404))), "", kind=Job)
+    assert sorted(world.stored) == sorted(set(range(330)) - set(bad))
+    assert len(world.dead_letters()) == len(set(bad))
+
+
 def test_a_commit_of_offsets_ends_the_hour_of_a_key():
     class Committing(World):
         def start(self, consumer, _form):
