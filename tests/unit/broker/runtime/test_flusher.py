@@ -1,7 +1,7 @@
 """Tests for group commit on a simulated disk: ordering, shared flushes and failures."""
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import pytest
 
@@ -124,8 +124,10 @@ class Bench:
 
 
 @pytest.fixture
-def bench() -> Bench:
-    return Bench()
+def bench() -> Iterator[Bench]:
+    bench = Bench()
+    yield bench
+    bench.flusher.close()
 
 
 class TwoPartJob(WriteJob):

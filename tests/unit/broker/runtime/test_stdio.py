@@ -33,6 +33,7 @@ def full_pipe() -> Iterator[tuple[TextIO, TextIO]]:
 
 
 @pytest.mark.parametrize("is_blocking", [True, False])
+@pytest.mark.own_process
 def test_oldest_lines_are_dropped_and_replaced_by_a_count(
     monkeypatch: pytest.MonkeyPatch, is_blocking: bool
 ) -> None:
@@ -55,6 +56,7 @@ def test_oldest_lines_are_dropped_and_replaced_by_a_count(
         assert (line, read < 100, outlet.wait(TIMEOUT_S)) == ("999", True, True)
 
 
+@pytest.mark.own_process
 def test_lines_lost_to_a_full_disk_are_reported_when_writing_resumes(tmp_path: Path) -> None:
     with (tmp_path / "log").open("w", encoding="ascii") as file:
         outlet = BackgroundWriter(file)
