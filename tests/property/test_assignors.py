@@ -2,6 +2,7 @@
 
 import itertools
 import random
+from collections import Counter
 from collections.abc import Mapping
 
 import pytest
@@ -76,6 +77,18 @@ def moves(
     )
 
 
+def is_spread(target: Target, subscriptions: Subscriptions, topics: Topics) -> bool:
+    """Return True if members that read the same topics differ by at most one in each topic."""
+    names = keys_by_topic(topics)
+    counts = Counter((owner, names[key]) for key, owner in target.items())
+    return all(
+        abs(counts[first, name] - counts[second, name]) <= 1
+        for first, second in itertools.combinations(subscriptions, 2)
+        if topics.keys() & subscriptions[first] == topics.keys() & subscriptions[second]
+        for name in topics
+    )
+
+
 def best(
     subscriptions: Subscriptions, topics: Topics, current: Mapping[PartitionKey, str]
 ) -> tuple[list[int], int]:
@@ -89,7 +102,9 @@ def best(
     found = []
     for picks in itertools.product(*(takers for _key, takers in choices)):
         target = {key: pick for (key, _takers), pick in zip(choices, picks, strict=True)}
-        found.append((loads(target, subscriptions), moves(target, subscriptions, topics, current)))
+        if is_spread(target, subscriptions, topics):
+            moved = moves(target, subscriptions, topics, current)
+            found.append((loads(target, subscriptions), moved))
     return min(found)
 
 
@@ -122,23 +137,28 @@ def test_assignment_does_not_depend_on_dict_order[V, K](
     assert again == target
 
 
+@pytest.mark.parametrize("exact_work", [0, assignors.MAX_EXACT_WORK])
 @given(world=worlds(members=6, partitions=40, equal=True))
-def test_equal_subscriptions_give_balanced_and_stable_assignments(world: World) -> None:
+def test_equal_subscriptions_give_balanced_and_stable_assignments(
+    exact_work: int, world: World
+) -> None:
     subscriptions, topics, current = world
-    target = sticky(subscriptions, topics, current)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(assignors, "MAX_EXACT_WORK", exact_work)
+        target = sticky(subscriptions, topics, current)
+        assert sticky(subscriptions, topics, target) == target
     spread = loads(target, subscriptions)
     assert spread[0] - spread[-1] <= 1
-    assert sticky(subscriptions, topics, target) == target
+    assert is_spread(target, subscriptions, topics)
 
 
 @given(world=worlds(members=6, partitions=40, equal=True))
-def test_member_within_its_share_keeps_its_partitions(world: World) -> None:
+def test_member_within_its_share_of_a_topic_keeps_those_partitions(world: World) -> None:
     subscriptions, topics, current = world
     target = sticky(subscriptions, topics, current)
-    least = len(target) // len(subscriptions)
-    for member_id in subscriptions:
-        held = {key for key in target if current.get(key) == member_id}
-        if len(held) <= least:
+    for member_id, shape in itertools.product(subscriptions, topics.values()):
+        held = {key for key in target if key[0] == shape[0] and current.get(key) == member_id}
+        if len(held) <= shape.partitions // len(subscriptions):
             assert all(target[key] == member_id for key in held)
 
 
@@ -150,11 +170,15 @@ def test_equal_subscriptions_give_the_fewest_moves(world: World) -> None:
 
 
 @given(world=worlds())
-def test_small_group_with_unequal_subscriptions_gets_an_optimal_assignment(
-    world: World,
-) -> None:
+def test_unequal_subscriptions_give_even_loads_and_spread_topics(world: World) -> None:
+    subscriptions, topics, _ = world
     target = sticky(*world)
-    assert (loads(target, world[0]), moves(target, *world)) == best(*world)
+    level, fewest = best(*world)
+    assert loads(target, subscriptions) == level
+    assert is_spread(target, subscriptions, topics)
+    assert sticky(subscriptions, topics, target) == target
+    if len({frozenset(topics.keys() & names) for names in subscriptions.values()}) == len(level):
+        assert moves(target, *world) == fewest
 
 
 @given(world=worlds(members=4, partitions=5))

@@ -3,9 +3,10 @@
 All assign every partition of a subscribed topic to one of its subscribers. The result does not
 depend on the iteration order of the arguments.
 
-`sticky` balances the members as evenly as their subscriptions allow, and members with equal
-subscriptions differ by at most one partition. If all subscriptions are equal, or the group is
-within `MAX_EXACT_WORK`, no equally balanced assignment moves fewer partitions.
+`sticky` balances the members as evenly as their subscriptions allow. Members with equal
+subscriptions differ by at most one partition, in total and in each topic, because one topic may
+have all the work. If all subscriptions are equal and the group is within `MAX_EXACT_WORK`, no
+assignment that is as even moves fewer partitions.
 
 It groups members with equal subscriptions into *classes* and first decides how many partitions of
 each topic go to each class. That is a minimum-cost flow from topics to classes. The main cost is
@@ -20,6 +21,8 @@ gives up. There are two solvers:
   loaded one, then follows up to `MAX_CHAINS` longer paths. Within that limit it balances equally
   well, but may move slightly more.
 
+`spread_topics` then divides each class's partitions among its members.
+
 References: Ahuja, Magnanti and Orlin, "Network Flows", chapter 14 (successive shortest paths for
 convex costs); Frank and Murota, "Decreasing minimization" (least squares gives the most even
 loads).
@@ -27,7 +30,8 @@ loads).
 
 import collections
 import heapq
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -49,9 +53,6 @@ class ClassHoldings(msgspec.Struct, frozen=True):
 
 Counts = dict[str, int]
 """Number of partitions, by topic."""
-
-Balancer = Callable[[Sequence[ClassHoldings], Mapping[str, int]], list[Counts]]
-"""The signature of `balance_exactly` and `balance_quickly`."""
 
 
 def balance_exactly(shares: Sequence[ClassHoldings], partitions: Mapping[str, int]) -> list[Counts]:
@@ -109,12 +110,103 @@ def _balance_topic(flow: _Flow, name: str) -> int:
     return moved
 
 
+def spread_topics(held: Sequence[Counts], partitions: Counts) -> list[Counts]:
+    """Divide each topic evenly among members with equal subscriptions, moving few partitions.
+
+    `held` has each member's present counts. Every member gets a topic's count divided by the number
+    of members, so only the remainders leave a choice: a member gets at most one of each topic.
+    """
+    members = len(held)
+    least = {name: count // members for name, count in partitions.items()}
+    remainders = {name: count % members for name, count in partitions.items() if count % members}
+    # A member that holds more than the least can keep one partition of the remainder.
+    keepable = [
+        {name: 1 for name, count in counts.items() if name in remainders and count > least[name]}
+        for counts in held
+    ]
+    extras = _deal_remainders(keepable, remainders)
+    if members * sum(remainders.values()) <= MAX_EXACT_WORK:
+        extras = _even_out_exactly(extras, keepable, remainders)
+    else:
+        _even_out_quickly(extras, keepable)
+    common = {name: count for name, count in least.items() if count}
+    return [common | {name: least[name] + 1 for name in names} for names in extras]
+
+
+def _deal_remainders(keepable: Sequence[Counts], remainders: Counts) -> list[set[str]]:
+    """Return the topics of which each member gets one more. They move as little as possible."""
+    keepers: dict[str, list[int]] = {name: [] for name in remainders}
+    for member, names in enumerate(keepable):
+        for name in names:
+            keepers[name].append(member)
+    extras: list[set[str]] = [set() for _ in keepable]
+    for name in sorted(remainders):
+        keepers[name].sort(key=lambda member: len(extras[member]))
+        for member in keepers[name][: remainders[name]]:
+            extras[member].add(name)
+    lightest = [(len(names), member) for member, names in enumerate(extras)]
+    heapq.heapify(lightest)
+    for name in sorted(remainders):
+        missing = remainders[name] - len(keepers[name])
+        visited = []
+        while missing > 0:
+            _, member = heapq.heappop(lightest)
+            visited.append(member)
+            missing -= name not in extras[member]
+            extras[member].add(name)
+        for member in visited:
+            heapq.heappush(lightest, (len(extras[member]), member))
+    return extras
+
+
+def _even_out_exactly(
+    extras: list[set[str]], keepable: Sequence[Counts], remainders: Counts
+) -> list[set[str]]:
+    topics = tuple(sorted(remainders))
+    shares = [ClassHoldings(1, topics, counts) for counts in keepable]
+    flow = _Flow(shares, remainders, counts_moves=True, most_of_topic=1)
+    flow.counts = [{name: int(name in names) for name in topics} for names in extras]
+    flow.loads = list(map(len, extras))
+    while flow.augment():
+        pass
+    return [{name for name in topics if counts[name]} for counts in flow.counts]
+
+
+def _even_out_quickly(extras: list[set[str]], keepable: Sequence[Counts]) -> None:
+    """Move partitions straight from the heaviest members to the lightest."""
+    least, more = divmod(sum(map(len, extras)), len(extras))
+    heaviest = sorted(range(len(extras)), key=lambda member: -len(extras[member]))
+    quotas = {member: least + (place < more) for place, member in enumerate(heaviest)}
+    takers = [member for member in heaviest if len(extras[member]) < quotas[member]]
+    for giver in heaviest:
+        while (excess := len(extras[giver]) - quotas[giver]) > 0:
+            taker = takers[-1]
+            room = quotas[taker] - len(extras[taker])
+            # The giver is the heavier, so it has enough topics that the taker lacks.
+            costs = [
+                ((name in keepable[giver]) - (name in keepable[taker]), name)
+                for name in extras[giver] - extras[taker]
+            ]
+            for _, name in heapq.nsmallest(min(excess, room), costs):
+                extras[giver].remove(name)
+                extras[taker].add(name)
+            if room <= excess:
+                takers.pop()
+
+
 class _Flow:
     """The partition counts and loads of all member classes, which define the residual graph."""
 
     def __init__(
-        self, shares: Sequence[ClassHoldings], partitions: Mapping[str, int], *, counts_moves: bool
+        self,
+        shares: Sequence[ClassHoldings],
+        partitions: Mapping[str, int],
+        *,
+        counts_moves: bool,
+        most_of_topic: int = sys.maxsize,
     ) -> None:
+        self.most_of_topic = most_of_topic
+        """The most partitions of one topic that a class may get."""
         self.shares = shares
         self.partitions = partitions
         self.counts_moves = counts_moves
@@ -219,8 +311,9 @@ class _Search:
             if isinstance(node, str):
                 cost = self.topics[node]
                 for number in flow.subscribers[node]:
-                    back = flow.counts[number][node] < flow.shares[number].held.get(node, 0)
-                    self.reach_class(number, cost - move * back, node)
+                    if (count := flow.counts[number][node]) < flow.most_of_topic:
+                        back = count < flow.shares[number].held.get(node, 0)
+                        self.reach_class(number, cost - move * back, node)
             else:
                 cost = self.classes[node]
                 held = flow.shares[node].held
@@ -241,9 +334,7 @@ class _Search:
 
 
 MAX_EXACT_WORK = 4_096
-"""Largest members x partitions for which unequal subscriptions are balanced exactly, which takes up
-to about 10 ms.
-"""
+"""Largest members x partitions that are balanced exactly, which takes up to about 10 ms."""
 
 PartitionKey = tuple[bytes, int]
 """A partition, as (topic UUID, partition number)."""
@@ -311,132 +402,89 @@ def sticky(
     names = _wanted_topics(subscriptions, topics)
     partitions = {name: topics[name].partitions for name in names}
     classes = _classes(subscriptions, names)
-    work = sum(len(row.owned) for row in classes) * sum(partitions.values())
-    is_exact = len(classes) > 1 and work <= MAX_EXACT_WORK
-    if is_exact:
-        classes = _split_classes(classes)
-    target: Target = {}
-    pool: dict[str, list[PartitionKey]] = {}
-    home = {member_id: row for row in classes for member_id in row.owned}
+    reads: dict[str, frozenset[str]] = {}
+    for subscription, ids in classes.items():
+        reads.update(dict.fromkeys(ids, frozenset(subscription)))
+    owned: dict[str, dict[str, list[PartitionKey]]] = {member_id: {} for member_id in reads}
+    free: dict[str, list[PartitionKey]] = {name: [] for name in names}
     for name in names:
-        pool[name] = []
         for key in _keys(topics[name]):
             owner = current.get(key, "")
-            row = home.get(owner)
-            if row is not None and name in row.wants:
-                row.owned[owner].append((name, key))
+            if name in reads.get(owner, ()):
+                owned[owner].setdefault(name, []).append(key)
             else:
-                pool[name].append(key)
-    shares = [row.holdings() for row in classes]
-    level: Balancer = balance_exactly if is_exact else balance_quickly
-    counts = level(shares, partitions)
-    for row, wanted in zip(classes, counts, strict=True):
-        row.release_excess(wanted, pool)
-    for keys in pool.values():
-        keys.sort(reverse=True)
-    for row, wanted in zip(classes, counts, strict=True):
-        row.take(wanted, pool)
-        for member_id, owned in row.owned.items():
-            target.update((key, member_id) for _name, key in owned)
-    return target
+                free[name].append(key)
+    held = {
+        member_id: {name: len(keys) for name, keys in by_topic.items()}
+        for member_id, by_topic in owned.items()
+    }
+    counts: dict[str, Counts] = {}
+    for ids, total in zip(classes.values(), _class_counts(classes, held, partitions), strict=True):
+        spread = spread_topics([held[member_id] for member_id in ids], total)
+        counts.update(zip(ids, spread, strict=True))
+    return _move_partitions(owned, free, counts)
 
 
-class _MemberClass:
-    """Members with the same subscription, and the partitions assigned to them so far."""
-
-    def __init__(self, topics: tuple[str, ...], members: list[str]) -> None:
-        self.topics = topics
-        self.wants = frozenset(topics)
-        self.owned: dict[str, list[tuple[str, PartitionKey]]] = {name: [] for name in members}
-        self._quotas: dict[str, int] = {}
-
-    def holdings(self) -> ClassHoldings:
-        """Return the class's member count, topics and partition counts."""
-        held = collections.Counter(name for owned in self.owned.values() for name, _key in owned)
-        return ClassHoldings(len(self.owned), self.topics, held)
-
-    def release_excess(self, wanted: Counts, pool: dict[str, list[PartitionKey]]) -> None:
-        """Move partitions to `pool` if they exceed a member's quota or the class's topic count."""
-        held = self.holdings().held
-        spare = {name: max(0, held[name] - wanted[name]) for name in self.topics}
-        least, more = divmod(sum(wanted.values()), len(self.owned))
-        heaviest = sorted(
-            self.owned, key=lambda member_id: (-len(self.owned[member_id]), member_id)
-        )
-        self._quotas = {
-            member_id: least + (place < more) for place, member_id in enumerate(heaviest)
-        }
-        for member_id in heaviest:
-            excess = len(self.owned[member_id]) - self._quotas[member_id]
-            for only_spare in (True, False):
-                excess -= self._drop(member_id, excess, spare, pool, only_spare=only_spare)
-        for member_id in heaviest:
-            self._drop(member_id, sum(spare.values()), spare, pool, only_spare=True)
-
-    def _drop(
-        self,
-        member_id: str,
-        most: int,
-        spare: dict[str, int],
-        pool: dict[str, list[PartitionKey]],
-        *,
-        only_spare: bool,
-    ) -> int:
-        """Remove up to `most` partitions from a member, evenly by topic. Return how many."""
-        if most <= 0:
-            return 0
-        dropped = 0
-        kept = []
-        for name, key in reversed(_interleaved(self.owned[member_id])):
-            if dropped < most and (spare[name] or not only_spare):
-                pool[name].append(key)
-                spare[name] = max(0, spare[name] - 1)
-                dropped += 1
-            else:
-                kept.append((name, key))
-        self.owned[member_id] = kept[::-1]
-        return dropped
-
-    def take(self, wanted: Counts, pool: dict[str, list[PartitionKey]]) -> None:
-        """Deal partitions from `pool` to the members until the class has its `wanted` counts."""
-        held = self.holdings().held
-        below_quota = collections.deque(
-            member_id
-            for member_id in self.owned
-            if len(self.owned[member_id]) < self._quotas[member_id]
-        )
-        for name in self.topics:
-            for _ in range(wanted[name] - held[name]):
-                member_id = below_quota.popleft()
-                self.owned[member_id].append((name, pool[name].pop()))
-                if len(self.owned[member_id]) < self._quotas[member_id]:
-                    below_quota.append(member_id)
+_Classes = dict[tuple[str, ...], list[str]]
+"""The ids of the members that have each subscription."""
 
 
-def _classes(subscriptions: Subscriptions, names: list[str]) -> list[_MemberClass]:
+def _classes(subscriptions: Subscriptions, names: list[str]) -> _Classes:
     """Group the members by subscription."""
     existing = set(names)
-    grouped: dict[tuple[str, ...], list[str]] = {}
+    grouped: _Classes = {}
     for member_id in sorted(subscriptions):
         wants = tuple(sorted(existing.intersection(subscriptions[member_id])))
         if wants:
             grouped.setdefault(wants, []).append(member_id)
-    return [_MemberClass(wants, members) for wants, members in sorted(grouped.items())]
+    return dict(sorted(grouped.items()))
 
 
-def _split_classes(classes: list[_MemberClass]) -> list[_MemberClass]:
-    """Split the classes so that each has a single member."""
-    return [_MemberClass(row.topics, [member_id]) for row in classes for member_id in row.owned]
+def _class_counts(classes: _Classes, held: dict[str, Counts], partitions: Counts) -> list[Counts]:
+    """Return how many partitions of each topic each class gets."""
+    if len(classes) > 1 and len(held) * sum(partitions.values()) <= MAX_EXACT_WORK:
+        alone = [
+            ClassHoldings(1, topics, held[member_id])
+            for topics, ids in classes.items()
+            for member_id in ids
+        ]
+        counts = iter(balance_exactly(alone, partitions))
+        return [_total(next(counts) for _ in ids) for ids in classes.values()]
+    shares = [
+        ClassHoldings(len(ids), topics, _total(held[member_id] for member_id in ids))
+        for topics, ids in classes.items()
+    ]
+    return balance_quickly(shares, partitions)
 
 
-def _interleaved(owned: list[tuple[str, PartitionKey]]) -> list[tuple[str, PartitionKey]]:
-    """Order partitions so that topics alternate: each topic's first, then each one's second."""
-    seen: collections.Counter[str] = collections.Counter()
-    ranked = []
-    for name, key in sorted(owned):
-        ranked.append((seen[name], name, key))
-        seen[name] += 1
-    return [(name, key) for _rank, name, key in sorted(ranked)]
+def _total(parts: Iterable[Counts]) -> Counts:
+    total: collections.Counter[str] = collections.Counter()
+    for counts in parts:
+        total.update(counts)
+    return total
+
+
+def _move_partitions(
+    owned: dict[str, dict[str, list[PartitionKey]]],
+    free: dict[str, list[PartitionKey]],
+    counts: dict[str, Counts],
+) -> Target:
+    """Return a target with these counts, in which each member keeps as much as they allow."""
+    target: Target = {}
+    for member_id, by_topic in owned.items():
+        for name, keys in by_topic.items():
+            count = counts[member_id].get(name, 0)
+            target.update(dict.fromkeys(keys[:count], member_id))
+            free[name] += keys[count:]
+    takers: dict[str, list[tuple[int, str]]] = {name: [] for name in free}
+    for member_id, wanted in counts.items():
+        for name, count in wanted.items():
+            missing = count - len(owned[member_id].get(name, ()))
+            takers[name] += ((turn, member_id) for turn in range(missing))
+    for name, keys in free.items():
+        for key, (_, member_id) in zip(sorted(keys), sorted(takers[name]), strict=True):
+            target[key] = member_id
+    return target
 
 
 def _wanted_topics(subscriptions: Subscriptions, topics: Topics) -> list[str]:

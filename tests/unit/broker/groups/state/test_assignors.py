@@ -36,6 +36,14 @@ def test_new_member_gets_a_share_of_every_topic_and_nothing_else_moves() -> None
     assert len(of(third, "c")) == 2
 
 
+def test_members_that_join_one_by_one_each_get_a_partition_of_both_topics() -> None:
+    target: Target = {}
+    for count in range(1, 5):
+        target = sticky(dict.fromkeys("abcd"[:count], BOTH), TOPICS, target)
+    for member_id in "abcd":
+        assert sorted(uuid for uuid, _n in of(target, member_id)) == [ORDERS, USERS]
+
+
 def test_only_the_partitions_of_a_departed_member_move() -> None:
     members = dict.fromkeys("abcd", BOTH)
     before = sticky(members, TOPICS, {})
