@@ -24,7 +24,7 @@ from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered, 
 from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.state.ledger import Ledger, max_unsettled_of
 from ringlog.broker.groups.state.membership import Member
-from ringlog.broker.groups.state.settings import altered
+from ringlog.broker.groups.state.settings import altered_by_member, altered_by_operator
 from ringlog.client.errors import (
     Busy,
     ErrorCode,
@@ -374,7 +374,8 @@ def alter(context: CoordinatorContext, request: AlterGroupRequest, group: Group)
         DeadLetterTopicTaken: The new dead-letter topic name is already in use.
         GroupNotEmpty: The mode would change while the group has members.
     """
-    settings = altered(group.settings, request.settings)
+    change = altered_by_member if request.is_from_member else altered_by_operator
+    settings = change(group.settings, request.settings)
     if request.share_from_start is not None:
         settings = replace(settings, share_from_start=request.share_from_start)
     if settings.dead_letter_topic != group.settings.dead_letter_topic:
@@ -383,6 +384,9 @@ def alter(context: CoordinatorContext, request: AlterGroupRequest, group: Group)
         )
     if settings.group_mode != group.settings.group_mode:
         check_empty(request.group_id, group, "change its mode")
+    is_first_override = settings.overridden_rate and not group.settings.overridden_rate
+    if is_first_override and not context.raise_level("remember the members' rate"):
+        settings = replace(settings, overridden_rate="")  # the new rate is urgent, so it applies
     return [] if settings == group.settings else [GroupAltered(settings)]
 
 

@@ -33,15 +33,20 @@ class PermitHandler:
         self._waiting: dict[str, tuple[PermitRequest, Reply, Timer]] = {}
         self._granted_ms = float("-inf")
         self._granted_calls = 0
+        self._granted_interval_ms = 0.0
         self._waited_ms = float("-inf")
         self._unused_ms = 0.0
         self._timer: Timer | None = None
 
     @property
     def next_ms(self) -> float:
-        """When the next permit is due. It follows a change of the rate at once."""
-        rate = self._group.settings.rate
-        return self._granted_ms + self._granted_calls * MARGIN * interval_ms(rate)
+        """When the next permit is due. It follows a change of the rate at once.
+
+        The calls of the last grant have started already, so a lower rate spaces only the next one.
+        """
+        one_ms = interval_ms(self._group.settings.rate)
+        earlier_ms = (self._granted_calls - 1) * min(one_ms, self._granted_interval_ms)
+        return self._granted_ms + MARGIN * (earlier_ms + one_ms)
 
     @property
     def is_limiting(self) -> bool:
@@ -66,6 +71,8 @@ class PermitHandler:
         """Grant the permits that are due, and set the timer for the next."""
         if self._timer is not None:
             self._timer.cancel()
+        if self._group.pause is not None:
+            return  # the members would all use their permits at once after the resume
         now_ms, rate = self._runtime.monotonic_ms(), self._group.settings.rate
         most = max(1, int(GRANT_MS / interval_ms(rate))) if rate else 1
         while self._waiting and self.next_ms <= now_ms:
@@ -79,6 +86,7 @@ class PermitHandler:
                 self._unused_ms = min(max(0, self._unused_ms + unused_ms), 2 * LIMITING_MS)
                 self._granted_ms = max(self.next_ms, now_ms - CATCH_UP_MS)
                 self._granted_calls = calls
+                self._granted_interval_ms = interval_ms(rate)
             self._answer(member_id, calls)
         if self._waiting:
             self._waited_ms = now_ms

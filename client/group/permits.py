@@ -46,6 +46,10 @@ class Permits:
             self._left -= 1
             self._used += 1
 
+    def discard(self) -> None:
+        """Give up the unused permits, or all members would call at once after a pause."""
+        self._left = 0
+
     def step(self, requests: list[CoordinatorRequest], now_ms: int) -> None:
         """Send the request for the calls that wait."""
         coordinator, member = self._coordinator, self._coordinator.member

@@ -147,6 +147,8 @@ class AlterGroupRequest(Message):
     """Create the group if it does not exist."""
     share_from_start: bool | None = None
     """Whether Kafka's share consumers start at the earliest offset. None leaves it unchanged."""
+    is_from_member: bool = False
+    """Whether a starting member asks. It leaves an operator's rate, unless its own has changed."""
 
 
 class ResetPartition(Message):

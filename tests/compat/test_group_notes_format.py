@@ -19,6 +19,10 @@ WITH_A_RATE = bytes.fromhex(
     "0191943d9da76f726465726564a6737469636b7904cd01f4cd7530a8636f6e74696e7565cd7530ce000493e0cd"
     "2710a46175746fc2c2a633302f6d696ec0c0"
 )
+WITH_AN_OVERRIDDEN_RATE = bytes.fromhex(
+    "0191943d9ea76f726465726564a6737469636b7904cd01f4cd7530a8636f6e74696e7565cd7530ce000493e0cd"
+    "2710a46175746fc2c2a3312f73a432302f73c0c0"
+)
 LINEAGE = '{"origin":"ab","promotions":[[2,[10],"east",false,1000,[],1700000000000]]}'
 
 
@@ -36,6 +40,11 @@ def test_the_group_log_has_the_rate():
     (altered,) = decode_commands(WITH_A_RATE)
     assert altered.settings.rate == "30/min"
     assert decode_commands(IN_THE_GROUP_LOG)[0].settings.rate == ""
+
+
+def test_the_group_log_has_the_rate_that_an_operator_has_overridden():
+    (altered,) = decode_commands(WITH_AN_OVERRIDDEN_RATE)
+    assert (altered.settings.rate, altered.settings.overridden_rate) == ("1/s", "20/s")
 
 
 def test_a_promotion_has_its_time():

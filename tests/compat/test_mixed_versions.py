@@ -303,6 +303,17 @@ def test_a_rate_survives_a_rollback_to_the_last_release(release, tmp_path):
         assert admin.describe_group("g").settings["rate"] == "5/s"
 
 
+def test_an_operators_rate_raises_the_level_and_outlasts_a_member(release, tmp_path):
+    with running(release, tmp_path) as broker, Admin(broker.address) as admin:
+        admin.create_topic("t", partitions=1)
+        admin.reset_group("g", "t", "earliest", create=True)
+        admin.alter_group("g", rate="20/s")
+    with running(ROOT, tmp_path) as broker, Admin(broker.address) as admin:
+        admin.alter_group("g", rate="1/s")
+        with Consumer("t", bootstrap_servers=broker.address, group_id="g", rate="20/s") as consumer:
+            assert consumer.group_settings()["rate"] == "1/s"
+
+
 def test_the_last_release_does_not_start_on_new_data(release, zookeeper, tmp_path):
     code = Installations(tmp_path, ROOT)
     with (

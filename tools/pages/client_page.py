@@ -34,7 +34,7 @@ from ringlog.client.group import config as group_config
 from ringlog.client.producer import config as producer_config
 from ringlog.client.producer import delivery
 from ringlog.client.producer import sync as producer
-from ringlog.client.protocol.groups import LIMITS
+from ringlog.client.protocol.groups import LIMITS, GroupSettings
 from ringlog.client.protocol.health import Problem
 from ringlog.client.protocol.record_counts import RecordCount
 from ringlog.client.runtime import config
@@ -234,7 +234,7 @@ def _group_settings() -> list[str]:
     ]
     for field, meaning in _fields(_node(Settings)):
         name = ast.unparse(field.target)
-        if name in {"share_from_start", "has_chosen_order"}:  # no consumer can set these
+        if name not in GroupSettings.__struct_fields__:  # no consumer can set it
             continue
         low, high = LIMITS.get(name, (0, 0))
         values = f"{low:,} to {high:,}" if high else _choice(CHOICES.get(name, ()))

@@ -46,7 +46,9 @@ from ringlog.client.protocol.groups import (
     Hanging,
     PartitionSet,
 )
+from ringlog.client.protocol.rates import normal_rate
 from ringlog.client.runtime.backoff import Backoff
+from ringlog.storage.shell import shell_command
 
 log = logging.getLogger("ringlog.client")
 
@@ -487,9 +489,24 @@ class Member:
     def _take_settings(self, settings: GroupSettings) -> None:
         """Adopt the group's settings, and use their values for any future rejoin."""
         if settings != self.group_settings:
+            self._warn_if_rate_is_overridden(settings.rate or "")
             named = structs.asdict(self._settings).items()
             altered = {name: getattr(settings, name) for name, value in named if value is not None}
-            self._settings, self.group_settings = GroupSettings(**altered), settings
+            # A rejoin with an operator's rate would look like a new deployment that has adopted it.
+            altered["rate"] = None
+            self._settings = GroupSettings(**altered)
+            self.group_settings = settings
+
+    def _warn_if_rate_is_overridden(self, rate: str) -> None:
+        if self._settings.rate is not None and (own := normal_rate(self._settings.rate)) != rate:
+            log.warning(
+                "group %s keeps the rate %s that an operator has set, instead of this consumer's "
+                "%s. To go back, run: %s",
+                self.group_id,
+                rate or "off",
+                own or "off",
+                shell_command("ringlog group alter", self.group_id, config=f"rate={own or 'off'}"),
+            )
 
     def _reconcile(self, assignment: list[Grant], now_ms: int) -> None:
         named = {Key(one.topic_uuid, one.partition): one for one in assignment}

@@ -154,6 +154,39 @@ def test_the_rate_is_stored(tmp_path):
         assert consumer.group_settings()["rate"] == "30/min"
 
 
+def test_an_operators_rate_outlasts_members_whose_rate_has_not_changed(tmp_path, caplog):
+    def rate_after_start(rate, **others):
+        with member(broker, rate=rate, replace_group_settings=True, **others) as consumer:
+            return consumer.group_settings()["rate"]
+
+    with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
+        fill(broker, 0)
+        assert rate_after_start("20/s") == "20/s"
+        for rate in ("5/s", "1/s", "1/s"):
+            admin.alter_group("g", rate=rate)
+    with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
+        assert rate_after_start("20/second") == "1/s"
+        assert "the rate 1/s that an operator has set, instead of this consumer's 20" in caplog.text
+        assert rate_after_start("20/s", max_attempts=7) == "1/s"
+        assert rate_after_start("10/s") == "10/s"
+        assert rate_after_start("20/s") == "20/s"
+        admin.alter_group("g", rate="1/s")
+        assert rate_after_start("1/s") == "1/s"
+        assert rate_after_start("20/s") == "20/s"
+
+
+def test_no_permit_outlives_the_applications_pause(broker):
+    fill(broker, 2)
+    with member(broker, rate="1/h") as consumer:
+        permits = consumer._group.core.permits
+        until(lambda: permits.is_waiting or permits._left or consumer.poll(0))
+        until(lambda: permits._left)
+        consumer.pause()
+        until(lambda: not permits._left)
+        consumer.resume()
+        assert consumer.poll(0.2) == []
+
+
 @pytest.mark.parametrize(
     "rate", [10, "10", "0/s", "1.5/s", "-1/s", "10/day", "1000000/s", "\u0661/s"]
 )

@@ -1,8 +1,15 @@
 """The coordinator spaces a group's permits, and gives them to the members in turn."""
 
-from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
-from ringlog.client.protocol.groups import LEAVING
-from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.protocol.group_admin import (
+    PAUSE,
+    AlterGroupRequest,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    PauseGroupRequest,
+    PauseGroupResponse,
+)
+from ringlog.client.protocol.groups import LEAVING, GroupSettings
+from ringlog.client.protocol.messages import ApiKey, Done
 from ringlog.client.protocol.rates import PermitRequest, PermitResponse
 from tests.unit.broker.groups.group_broker import GROUP, ScriptedMember, group_broker
 
@@ -85,3 +92,23 @@ def test_a_rate_that_is_mostly_unused_is_not_called_the_limit():
 
     assert why_after_pairs(500) == ""
     assert why_after_pairs(110) == "the rate of 20/s limits the group"
+
+
+def test_a_lower_rate_does_not_charge_the_last_grant_again():
+    bench, _, _ = group_broker()
+    member = join(bench, "a", "1000/s")
+    assert granted(member) == 9
+    bench.request(ApiKey.ALTER_GROUP, AlterGroupRequest(GROUP, GroupSettings(rate="1/s")), Done)
+    assert granted(member) == 0
+    bench.advance(1_100)
+    assert granted(member) == 1
+
+
+def test_a_paused_group_gets_no_permit():
+    bench, _, _ = group_broker()
+    member = join(bench, "a", "1/s")
+    assert granted(member) == 1
+    reply = ask(member)
+    bench.request(ApiKey.PAUSE_GROUP, PauseGroupRequest(GROUP, PAUSE), PauseGroupResponse)
+    bench.advance(2_000)
+    assert (reply.result(PermitResponse).calls, granted(member)) == (0, 0)

@@ -18,7 +18,7 @@ from ringlog.client.protocol.groups import GroupSettings
 def test_wire_form_sets_every_field() -> None:
     wire = Settings(max_attempts=7).wire()
     assert None not in [getattr(wire, name) for name in wire.__struct_fields__]
-    only_stored = ("share_from_start", "has_chosen_order")
+    only_stored = ("share_from_start", "has_chosen_order", "overridden_rate")
     assert {*wire.__struct_fields__, *only_stored} == set(Settings.__struct_fields__)
     assert wire.max_attempts == 7
 
