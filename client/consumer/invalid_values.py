@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from ringlog.client.errors import DeserializationFailed
+from ringlog.client.group.dispatch.prefetching import READ_AHEAD_RECORDS
 from ringlog.client.group.failure_reasons import overflow_of
 from ringlog.client.group.failures import failure_log
 from ringlog.client.group.failures.allowances import Kind
 from ringlog.client.group.failures.causes import Cause
 from ringlog.client.group.failures.failed_call import FailedCall, Source
-from ringlog.client.group.failures.pacing import READ_AHEAD_RECORDS
 from ringlog.client.group.member import GroupCore
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import StateCondition

@@ -17,7 +17,7 @@ from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.polled_records import ListLoop
 from ringlog.client.group.failures.failed_call import Source
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.redelivery.aborted_transactions import Place
+from ringlog.client.group.redelivery.take_backs import Place
 from ringlog.client.protocol.groups import NACK
 from ringlog.client.record import Record
 from ringlog.client.runtime.green import has_ended
@@ -128,7 +128,7 @@ class Loops:
             self._note_stop(*stop, now_ms)
         back = in_flight.take_back(left)
         back.sort(key=lambda place: (place[0].serial, place[1]))  # the list may have been sorted
-        self._core.deliver_again(back, self._prefetched)
+        self._core.take_backs.deliver_again(back, self._prefetched)
         return bool(left)
 
     def _note_stop(self, record: Record, delivered_ms: int, now_ms: int) -> None:

@@ -35,7 +35,7 @@ from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.ack_timeout import latest_deadline_ms
 from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
 from ringlog.client.group.failure_reasons import sendable, text_of, traceback_of
-from ringlog.client.group.failures.causes import OUTAGES, Cause, diagnose
+from ringlog.client.group.failures.causes import OUTAGES, Cause
 from ringlog.client.group.failures.failed_call import (
     GROUP_BACKOFF,
     FailedCall,
@@ -235,7 +235,7 @@ class PollLiveness:
         if any(when <= monotonic_ms() for when in filter(None, late_ms)):
             core.member.fail()
         _warn_of_unfinished([one for one in in_progress if core.in_flight.late_ms(one) is not None])
-        core.take_back(in_progress)
+        core.take_backs.take_back(in_progress)
         abandon_records(core, self._prefetched, reason, loops)
 
     # -- Called on the I/O thread ------------------------------------------------------------
@@ -288,13 +288,15 @@ class PollLiveness:
         core = self._core
         if core.member.hanging is None:
             return_leases(core, self._prefetched, also_delivered=True)
-            core.take_back(self._prefetched.drop(core.partitions.keys()))
+            core.take_backs.take_back(self._prefetched.drop(core.partitions.keys()))
             core.member.set_hanging(Hanging(core.member.run_error, RUN_ERROR_HINT, []))
             core.in_flight.request_step(sends_acks=True)
 
     def _abandon_group(self, why: str, hint: str) -> None:
         core = self._core
-        core.uncommitted.update(name for name, one in core.partitions.items() if one.is_in_use)
+        core.grants.uncommitted.update(
+            name for name, one in core.partitions.items() if one.is_in_use
+        )
         self._was_busy = self._was_busy or self._is_busy
         is_known = abandon_records(core, self._prefetched, why)
         if is_known and not all(one.outbox.is_settled for one in core.partitions.values()):
@@ -317,7 +319,7 @@ def abandon_records(
     attempt, never its last, and isolation finds the poison record.
     """
     in_flight = core.in_flight
-    core.take_back(prefetched.drop(core.partitions.keys()))
+    core.take_backs.take_back(prefetched.drop(core.partitions.keys()))
     undecodable = [
         (block, block.base)
         for deliveries in in_flight.partitions.values()
@@ -340,7 +342,7 @@ def abandon_records(
     settings = core.member.group_settings
     if isinstance(reason, Exception) and not is_last_attempt(block.record_at(offset), settings):
         is_first_try = is_current and all(one.attempt == 1 for one, _ in suspects)
-        cause, _ = diagnose(reason, core.failures.policy.config.outage_classes)
+        cause, _ = core.failures.diagnose(reason)
         if is_first_try or cause in OUTAGES:
             _fail_stopped(core, block, offset, reason)
             return True
@@ -352,7 +354,7 @@ def _fail_stopped(core: GroupCore, block: Block, offset: int, reason: Exception 
     """Fail the record at which the application has stopped."""
     max_attempts = core.member.group_settings.max_attempts or MAX_ATTEMPTS
     error = reason if isinstance(reason, Exception) else None
-    cause, response = diagnose(error, core.failures.policy.config.outage_classes)
+    cause, response = core.failures.diagnose(error)
     call = FailedCall(
         [block.record_at(offset)],
         Source.CONSUMER,

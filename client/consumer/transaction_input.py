@@ -17,7 +17,8 @@ from ringlog.client.consumer.handlers.scheduler import handling
 from ringlog.client.errors import InvalidArgument, TransactionAborted
 from ringlog.client.group.abort_causes import Abort
 from ringlog.client.group.acks.in_flight_blocks import OPEN, OPEN_RUNS, Block
-from ringlog.client.group.redelivery.aborted_transactions import Place, Suspects
+from ringlog.client.group.redelivery.aborted_transactions import Suspects
+from ringlog.client.group.redelivery.take_backs import Place
 from ringlog.client.network.engine import Driver, monotonic_ms
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.transactions import HeldRecords, HoldAcksRequest

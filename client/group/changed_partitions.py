@@ -55,11 +55,10 @@ class ChangedPartitions:
     def clear_quiet(self, now_ms: int, isolating: AssignedPartition | None) -> None:
         """After a step, unmark the partitions that need none until an event or a later time."""
         for one in [one for one in self.partitions.values() if is_quiet(one)]:
-            times = [retry.due_ms for retry in one.redeliveries.retries]
-            times += (
-                at for at in (one.outbox.next_check_ms, one.outbox.withdraw_ms) if at is not None
-            )
-            due_ms = min(times, default=None)
+            retries = one.redeliveries.scheduled
+            retry_ms = now_ms if retries.has_due(now_ms) else retries.next_due_ms(now_ms)
+            times = retry_ms, one.outbox.next_check_ms, one.outbox.withdraw_ms
+            due_ms = min((at_ms for at_ms in times if at_ms is not None), default=None)
             if one is isolating or (due_ms is not None and due_ms <= now_ms):
                 continue
             del self.partitions[one.partition]

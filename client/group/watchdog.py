@@ -60,7 +60,7 @@ def return_leases(core: GroupCore, prefetched: PrefetchQueue, *, also_delivered:
     if not core.is_shared:
         return
     if also_delivered and core.in_flight.poll_batch is not None:
-        core.take_back_batch(core.in_flight.poll_batch, prefetched)
+        core.take_backs.take_back_batch(core.in_flight.poll_batch, prefetched)
     core.in_flight.return_to_group(prefetched.drop(core.partitions.keys()))
     for assigned in core.partitions.values():
         for block in assigned.deliveries.blocks if also_delivered else ():
@@ -145,6 +145,6 @@ class DeserializerWatchdog:
             # as skipped by the application.
             place = block.index_of(record)
             in_flight.partitions[block.partition].fail(block, place, place + 1, REJECT, why)
-        self._core.take_back(before)
+        self._core.take_backs.take_back(before)
         in_flight.request_step(sends_acks=True)
         self._wake()

@@ -23,7 +23,7 @@ from ringlog.client.group.failure_reasons import text_of
 from ringlog.client.group.failures.causes import Cause
 from ringlog.client.group.failures.failed_call import Source
 from ringlog.client.group.member import GroupCore
-from ringlog.client.group.redelivery.aborted_transactions import Place
+from ringlog.client.group.redelivery.take_backs import Place
 from ringlog.client.health import Health
 from ringlog.client.protocol.groups import NACK
 from ringlog.client.record import Record
@@ -140,7 +140,7 @@ class OutputQueue:
                 self.is_writer_idle = False
                 if self._since_ms is None:
                     self._since_ms = now_ms
-                self._had_running_calls = bool(self._core.backlog.prefetched.in_progress)
+                self._had_running_calls = bool(self._core.prefetched.in_progress)
                 return work
         self._refusal = None
         self._end_wait()
@@ -255,14 +255,14 @@ class OutputQueue:
             places = [*self._running(), *_places_of([*self._taken, *self._queued])]
             later = (one for one in places if one[0].partition == block.partition)
             overtaking = [one for one in self._open(later) if one[1] > offset and must_wait(*one)]
-            core.take_back(_records_at(overtaking))
+            core.take_backs.take_back(_records_at(overtaking))
 
     def give_up(self, reason: str) -> None:
         """Have the records of all calls delivered again, without counting an attempt."""
         in_doubt = self._open(_places_of(self._taken))
         others = set(self._remove_all()).difference(in_doubt)
         if in_doubt:
-            self._core.release(in_doubt, reason, self._core.backlog.prefetched)
+            self._core.take_backs.release(in_doubt, reason, self._core.prefetched)
         self._deliver_again(others)
         self._last_failure = None
 
@@ -278,11 +278,11 @@ class OutputQueue:
 
     def _deliver_again(self, places: Iterable[Place]) -> None:
         records = _records_at(self._open(places))
-        self._core.requeue(records)
+        self._core.take_backs.requeue(records)
 
     def _running(self) -> list[Place]:
         core = self._core
-        records = (one for item in core.backlog.prefetched.in_progress for one in item.records)
+        records = (one for item in core.prefetched.in_progress for one in item.records)
         found = filter(None, map(core.in_flight.find_open, records))
         return [(block, block.base + index) for block, index in found]
 

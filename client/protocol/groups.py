@@ -227,6 +227,8 @@ class GroupHeartbeatRequest(Message):
     """The number of running handler calls, also of those that have outlasted their partition."""
     release: str | None = None
     """Names the application's version. None comes from a client that knows no rate."""
+    postpones: bool = False
+    """Whether the member still starts calls in a `moving` partition. Its time then begins anew."""
 
 
 class GroupHeartbeatResponse(Message):
@@ -248,6 +250,11 @@ class GroupHeartbeatResponse(Message):
     """Since when an operator has paused the group, who it was, and why. Empty if nobody has."""
     resumed_ms: Int64 = 0
     """When this coordinator last got a resume. A later time grants the next allowance."""
+    moving: tuple[tuple[bytes, Int64], ...] = ()
+    """The (topic UUID, partition) pairs that the member must release only for another member.
+
+    It may go on with their records for as long as its earlier calls keep it from releasing them.
+    """
 
 
 CROWDED_HINT = (
@@ -270,6 +277,12 @@ NACK, ACK_TIMEOUT, REJECT, RELEASED = range(4)
 """Values of `Failure.kind`: nacked, timed out, rejected (dead-letter at once), and released without
 counting an attempt (redeliver at once, unless a delay is given).
 """
+
+
+NOT_SEEN = "the consumer did not start processing the record"
+"""The reason for a lease that is returned. It is stored in the group log, so do not reword it."""
+STILL_WAITING = "the consumer did not start the retry of a record that waits after an outage error"
+"""The same for a lease with `Acquired.has_waited`."""
 
 
 class Failure(Message):
@@ -400,6 +413,8 @@ class AcquireRequest(Message):
     """The broker that asks for a Kafka share consumer. Each may have one request waiting."""
     priority: tuple[str, ...] = ()
     """The topics to lease from whenever they have records."""
+    most_waiting: Int64 = -1
+    """The most waiting records to lease while there are others, or -1 for no limit."""
 
 
 class Acquired(Message):
@@ -411,6 +426,8 @@ class Acquired(Message):
     start: Int64
     end: Int64
     attempt: Int64
+    has_waited: bool = False
+    """Whether the records have failed without using an attempt, as in an outage."""
 
 
 class Gap(Message):

@@ -103,8 +103,9 @@ class World:
         self.client.handle_events()
         if not self.client.prefetched:
             self.client.fill()
-        deferred = self.client.prefetched.deferred
-        counted = {partition: len(load.entries) for partition, load in deferred.loads.items()}
+        records = self.client.prefetched.sorted
+        deferred = [records.entries[at].record for at in records.entries.keys() - records.queued]
+        counted = {name: len(load.entries) for name, load in records.deferred.loads.items()}
         assert counted == Counter((one.topic, one.partition) for one in deferred)
 
     def pause(self) -> None:

@@ -18,18 +18,19 @@ flight, so that a crash can be blamed on it (see "Isolation" in docs/reference/g
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Container, Hashable, Mapping
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import pairwise
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.leases.share_locks import CHECK_INTERVAL_MS, ShareLocks, is_last_check
 from ringlog.broker.groups.leases.waiting_acquires import WaitingAcquire, WaitingAcquires
 from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.commands import Leased
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.holds import has_unleased_hold
 from ringlog.broker.groups.state.isolation_limit import IsolationLimit
@@ -37,6 +38,7 @@ from ringlog.broker.groups.state.lease_policy import (
     acquire,
     count_available,
     first_suspect,
+    has_waited,
     isolation_batch,
     needs_final_check,
     return_unsent,
@@ -230,6 +232,12 @@ def _lease_priority_records(
 
 MAX_ACQUIRE_MS = 30_000
 MAX_ACQUIRED = 10_000
+
+
+class _Give(Protocol):
+    """A `LeaseFn` that can leave out the records that wait after an outage error."""
+
+    def __call__(self, key: PartitionKey, count: int, *, skips_waiting: bool = False) -> int: ...
 
 
 class _Holds(NamedTuple):
@@ -529,7 +537,7 @@ class LeaseHandler:
         most, now_ms = min(request.max_records, MAX_ACQUIRED), self._context.runtime.monotonic_ms()
         found: list[Acquired] = []
 
-        def give(key: PartitionKey, count: int) -> int:
+        def give(key: PartitionKey, count: int, *, skips_waiting: bool = False) -> int:
             if (end := self._end(key)) == NO_OFFSET and group.ledger(key).holds:
                 return 0
             batch_size = self._batch_sizer.size(member_id, now_ms, request.handlers)
@@ -544,13 +552,13 @@ class LeaseHandler:
                 most_alone=min(batch_size, max(count, request.handlers)),
                 has_overdue=holds.overdue,
                 skips_suspects=is_break,
+                skips_waiting=skips_waiting,
             )
             self._context.change(self._group_id, leased)
             if group.membership.is_share_consumer(member_id):
                 for row in leased:
                     self._locks.restart(key, row.start, row.end)
-            name = group.topics.get(key[0], "")
-            found.extend(Acquired(name, *key, row.start, row.end, row.attempt) for row in leased)
+            found.extend(self._acquired(key, lease) for lease in leased)
             if not any(row.is_alone for row in leased):
                 return sum(row.end - row.start for row in leased)
             self._batch_sizer.note_delivered(member_id, now_ms)
@@ -558,23 +566,75 @@ class LeaseHandler:
             self.serve_waiting_soon()  # other members no longer have to wait
             return most  # an isolation batch uses the whole quota
 
-        wall_ms = self._context.log.now_ms()
         if is_idle and not is_break and keys and self._has_suspect(keys[0], holds):
             spread(keys, most, give)
             return found
-        counts = (
-            (key, count_available(group.ledger(key), self._end(key), wall_ms, most)) for key in keys
-        )
         self._scheduler.prune(group.membership.members)
-        waiting = {key: n for key, n in counts if any(n)}
-        urgent = {
-            key: n for key, n in waiting.items() if group.topics.get(key[0]) in request.priority
-        }
-        if urgent:
-            self._scheduler.schedule(request, urgent, most, now_ms, give)
+        if request.most_waiting >= 0:
+            self._lease_others_first(keys, request, give)
         if not found:
-            self._scheduler.schedule(request, waiting, most, now_ms, give)
+            self._schedule(request, self._backlogs(keys, most), most, give)
         return found
+
+    def _lease_others_first(
+        self, keys: list[PartitionKey], request: AcquireRequest, give: _Give
+    ) -> None:
+        """If waiting records are due beside others, lease only as many as the member wants."""
+        most, wall_ms = min(request.max_records, MAX_ACQUIRED), self._context.log.now_ms()
+        ledgers = {key: self._group.ledger(key) for key in keys}
+        due = [
+            key
+            for key in keys
+            if ledgers[key].retries and ledgers[key].due.count_waiting(wall_ms, 1)
+        ]
+        if not due or not (others := self._backlogs(keys, most, skips_waiting=True)):
+            return
+        room = min(request.most_waiting, most)
+        for key in self._urgent(due, request) if self._urgent(others, request) else due:
+            if room > 0:
+                used = give(key, ledgers[key].due.count_waiting(wall_ms, room))
+                room -= used
+                most -= used
+        if most > 0:
+            self._schedule(request, others, most, partial(give, skips_waiting=True))
+
+    def _backlogs(
+        self, keys: list[PartitionKey], most: int, *, skips_waiting: bool = False
+    ) -> Backlogs:
+        wall_ms = self._context.log.now_ms()
+        backlogs = {}
+        for key in keys:
+            ledger, end = self._group.ledger(key), self._end(key)
+            if any(
+                counts := count_available(ledger, end, wall_ms, most, skips_waiting=skips_waiting)
+            ):
+                backlogs[key] = counts
+        return backlogs
+
+    def _urgent(self, keys: Iterable[PartitionKey], request: AcquireRequest) -> list[PartitionKey]:
+        return [key for key in keys if self._group.topics.get(key[0]) in request.priority]
+
+    def _schedule(
+        self, request: AcquireRequest, backlogs: Backlogs, most: int, give: LeaseFn
+    ) -> None:
+        """Lease from the urgent topics, or from all topics if those give nothing."""
+        now_ms = self._context.runtime.monotonic_ms()
+        leased = 0
+
+        def give_and_count(key: PartitionKey, count: int) -> int:
+            nonlocal leased
+            leased += (used := give(key, count))
+            return used
+
+        if urgent := {key: backlogs[key] for key in self._urgent(backlogs, request)}:
+            self._scheduler.schedule(request, urgent, most, now_ms, give_and_count)
+        if not leased:
+            self._scheduler.schedule(request, backlogs, most, now_ms, give)
+
+    def _acquired(self, key: PartitionKey, lease: Leased) -> Acquired:
+        name = self._group.topics.get(key[0], "")
+        is_waiting = has_waited(self._group.ledger(key), lease.start)
+        return Acquired(name, *key, lease.start, lease.end, lease.attempt, is_waiting)
 
     def _end(self, key: PartitionKey) -> int:
         """Return the partition's high watermark, or NO_OFFSET if nothing may be leased."""
@@ -625,7 +685,7 @@ class LeaseHandler:
                 raise InvalidRequest("held ranges must be sorted, non-empty and non-adjacent")
             held[row.topic_uuid, row.partition] = RangeSet(row.ranges)
         return [
-            Acquired(self._group.topics.get(key[0], ""), *key, row.start, row.end, row.attempt)
+            self._acquired(key, row)
             for key, ledger in self._group.active.items()
             for row in unreported_leases(ledger, request.member_id, held.get(key, RangeSet()))
         ]

@@ -58,7 +58,14 @@ from ringlog.broker.groups.state.spans import Spans
 from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import Busy, InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet, pairs
-from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry, Rewinds
+from ringlog.client.protocol.groups import (
+    MAX_METADATA_BYTES,
+    NO_OFFSET,
+    NOT_SEEN,
+    LedgerView,
+    Retry,
+    Rewinds,
+)
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
 _SPARE = 64
@@ -73,6 +80,11 @@ class RetryState(msgspec.Struct, frozen=True, gc=False):
     reason: str
     """Reason for the latest failure."""
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the record has failed without using an attempt, and was not merely returned."""
+        return self.attempt == 1 and self.reason not in {"", NOT_SEEN}
+
 
 class DueRetries:
     """An index of the retries whose time has come and that are not leased.
@@ -82,7 +94,7 @@ class DueRetries:
     when queried. Call `put` or `cut` after each change to the retries or leases.
     """
 
-    __slots__ = ("_due", "_free", "_later", "_retries", "_sweep")
+    __slots__ = ("_due", "_due_others", "_due_waiting", "_free", "_later", "_retries", "_sweep")
 
     def __init__(
         self, retries: Spans[RetryState], free: Callable[[int, int], Iterator[tuple[int, int]]]
@@ -91,6 +103,9 @@ class DueRetries:
         self._retries = retries
         self._free = free
         self._due = RangeSet()
+        self._due_waiting = RangeSet()
+        """The part of `_due` that is `RetryState.is_waiting`."""
+        self._due_others = RangeSet()
         self._later: list[tuple[int, int, int]] | None = None
         """Heap of (retry time, start, end), or None until the first query."""
         self._sweep = range(0)
@@ -110,23 +125,31 @@ class DueRetries:
     def cut(self, start: int, end: int) -> None:
         """Remove records that were leased or no longer need a retry."""
         if self._due:
-            self._due.subtract(start, end)
+            for due in (self._due, self._due_waiting, self._due_others):
+                due.subtract(start, end)
 
     def clear(self) -> None:
         """Discard the index. The next query rebuilds it."""
-        self._due.clear()
+        for due in (self._due, self._due_waiting, self._due_others):
+            due.clear()
         self._later = None
 
-    def due_by(self, now_ms: int) -> Iterator[tuple[int, int]]:
+    def due_by(self, now_ms: int, *, skips_waiting: bool = False) -> Iterator[tuple[int, int]]:
         """Yield the due ranges of the current sweep in order, each with a single attempt number.
 
         The ledger must not change during the iteration.
         """
         self._refresh(now_ms)
         sweep = self._sweep.start, self._sweep.stop
-        for start, end in self._due.parts(*sweep) if any(self._due.parts(*sweep)) else self._due:
+        due = self._due_others if skips_waiting else self._due
+        for start, end in due.parts(*sweep) if any(due.parts(*sweep)) else due:
             for first, last, _ in self._retries.within(start, end):
                 yield first, last
+
+    def count_waiting(self, now_ms: int, most: int) -> int:
+        """Return the number of due records that are waiting, counted up to `most`."""
+        self._refresh(now_ms)
+        return min(most, sum(end - start for start, end in islice(self._due_waiting, most)))
 
     def sweep_past(self, start: int, end: int) -> None:
         """Advance the sweep past [start, end). A sweep ends after what was due when it began."""
@@ -151,6 +174,7 @@ class DueRetries:
                 if waiting.not_before_ms <= now_ms:  # otherwise it has been rescheduled
                     for free in self._free(first, last):
                         self._due.add(*free)
+                        (self._due_waiting if waiting.is_waiting else self._due_others).add(*free)
         return self._later
 
 

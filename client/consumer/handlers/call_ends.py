@@ -149,7 +149,7 @@ class CallEnds:
     def take_back_if_overtaking(self, record: Record) -> bool:
         """Take a record back if it must follow the retry of an older one, and say so."""
         with self._changed:
-            is_taken = self._core.take_back_if_overtaking(record)
+            is_taken = self._core.take_backs.take_back_if_overtaking(record)
             if is_taken:
                 self._changed.notify_all()
         return is_taken

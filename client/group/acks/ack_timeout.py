@@ -29,14 +29,13 @@ from collections.abc import Callable, Iterable, Sequence
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.group.acks.in_flight_blocks import (
     ACKED,
-    NOT_SEEN,
     OPEN,
     Block,
     PartitionDeliveries,
     Span,
 )
 from ringlog.client.group.acks.poll_timeout import Overdue, PollBatch
-from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED
+from ringlog.client.protocol.groups import ACK_TIMEOUT, NOT_SEEN, RELEASED
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")

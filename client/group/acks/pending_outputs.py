@@ -3,7 +3,7 @@
 from typing import Any, Protocol
 
 from ringlog.client.group.acks.in_flight_blocks import Block
-from ringlog.client.group.redelivery.aborted_transactions import Place
+from ringlog.client.group.redelivery.take_backs import Place
 from ringlog.client.health import Health
 
 UNSTORED_HINT = "the member keeps trying; see ringlog doctor"

@@ -22,7 +22,7 @@ class Gap:
         self.turn = 0
         """Counts the failures during a gap. Each passes the turn to the next source of records."""
         self._started_ms = 0
-        self._widened_ms = 0
+        self.widened_ms = 0
         self._has_started = False
         """Whether a call has started since the gap last grew."""
         self._is_rate_limited = False
@@ -55,12 +55,12 @@ class Gap:
         most_ms = round((MAX_COSTLY_GAP_MS if is_costly else MAX_GAP_MS) * scale)
         self.ms = min(max(2 * self.ms, first_ms), most_ms)
         self.is_wide = self.ms > first_ms
-        self._widened_ms = now_ms
+        self.widened_ms = now_ms
         self._has_started = False
         self._is_rate_limited = call.response.is_rate_limit
 
     def _is_new(self, call: FailedCall) -> bool:
-        return self._has_started and (call.began_ms is None or call.began_ms >= self._widened_ms)
+        return self._has_started and (call.began_ms is None or call.began_ms >= self.widened_ms)
 
     def on_success(self, count: int) -> None:
         """End the gap. Under a rate limit, the calls would then only rush into it again."""

@@ -144,7 +144,7 @@ class Member:
     unread_matches: RinglogError | None = None
     """Why the group refuses the topics that now match the pattern, for as long as it does."""
     _follows_pattern = False
-    paused = ""
+    slowed = ""
     """Why all of the consumer's calls wait after failures, or empty. Sent with each heartbeat."""
     failing = ""
     """The same for a row of dead letters. It can change often, so it hastens no heartbeat."""
@@ -160,6 +160,10 @@ class Member:
     _calls = 0
     is_alone = False
     """Whether the coordinator has said that the group has no other member."""
+    moving: frozenset[Key] = frozenset()
+    """The revoked partitions that only move. See `postponed_revocations`."""
+    postpones = False
+    """Whether the revocation of any of them is postponed. Sent with each heartbeat."""
     application_release = ""
     priority: tuple[str, ...] = ()
     """The topics whose records go first."""
@@ -253,6 +257,11 @@ class Member:
         self._has_changes |= hanging != self.hanging
         self.hanging = hanging
 
+    def note_postponing(self, *, postpones: bool) -> None:
+        """Note whether the revocation of any partition is postponed."""
+        self._has_changes |= postpones and not self.postpones
+        self.postpones = postpones
+
     def note_calls(self, calls: int) -> None:
         """Note the number of running calls. A paused group hears of a change at once."""
         self._has_changes |= calls != self._calls and bool(self.group_pause)
@@ -290,10 +299,10 @@ class Member:
         """Note that the pattern matches exactly the subscribed topics again."""
         self.unread_matches = None
 
-    def set_paused(self, why: str) -> None:
+    def set_slowed(self, why: str) -> None:
         """Report that all calls wait after failures or, with an empty string, the end of that."""
-        self._has_changes |= why != self.paused
-        self.paused = why
+        self._has_changes |= why != self.slowed
+        self.slowed = why
 
     def set_run_error(self, why: str) -> None:
         """Report that `run` has ended with an error or, with an empty string, that it is over."""
@@ -460,6 +469,7 @@ class Member:
         self.confirmed_ms = max(sent_ms, self.confirmed_ms or 0)
         self.wait_ms = answer.heartbeat_interval_ms
         self.is_alone = answer.is_alone
+        self.moving = frozenset(Key(*pair) for pair in answer.moving)
         self._take_settings(answer.settings)
         self._follow_pause(answer, now_ms)
         if self.health.state == "ok":
@@ -597,11 +607,12 @@ class Member:
             self._settings if is_joining else None,
             self._partition_sets() if is_joining or self._has_changes else None,
             hanging=self.hanging,
-            paused=self.paused,
+            paused=self.slowed,
             failing=self.run_error or self.failing,
             outputs=self._outputs,
             calls=self._calls,
             release=self.application_release,
+            postpones=self.postpones,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:

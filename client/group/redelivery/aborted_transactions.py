@@ -19,14 +19,12 @@ from typing import NamedTuple, Protocol
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.abort_causes import Abort, Fault
 from ringlog.client.group.acks.in_flight import InFlightRecords
-from ringlog.client.group.acks.in_flight_blocks import OPEN, Block
+from ringlog.client.group.acks.in_flight_blocks import OPEN
 from ringlog.client.group.assigned_partition import AssignedPartition
+from ringlog.client.group.redelivery.take_backs import Place, TakeBacks
 from ringlog.client.protocol.groups import NACK
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
-
-Place = tuple[Block, int]
-"""One delivery of a record: its block and its offset."""
 
 
 class Suspects(NamedTuple):
@@ -43,15 +41,10 @@ class Deliveries(Protocol):
 
     in_flight: InFlightRecords
     partitions: dict[TopicPartition, AssignedPartition]
+    take_backs: TakeBacks
 
     def note_abort(self) -> None:
         """Have the polling thread apply the pending aborts before another record starts."""
-
-    def deliver_again(self, back: list[Place], prefetched: PrefetchQueue) -> None:
-        """Deliver records that were taken back before any later ones of their partitions."""
-
-    def release(self, places: list[Place], reason: str, prefetched: PrefetchQueue) -> None:
-        """Like `deliver_again` for in-flight records, but only if the coordinator agrees."""
 
     def fail(self, record: Record, kind: int, delay_ms: int, reason: str, now_ms: int) -> bool:
         """Nack or reject a record."""
@@ -100,9 +93,11 @@ class Aborts:
                 limits[offset] = most if is_first else max(1, most // 2)
         others = [one for one in places if one != culprit]
         if abort.is_in_doubt:
-            core.release(others, abort.reason, prefetched)
+            core.take_backs.release(others, abort.reason, prefetched)
         else:
-            core.deliver_again([one for one in others if one[0].take(one[1])], prefetched)
+            core.take_backs.deliver_again(
+                [one for one in others if one[0].take(one[1])], prefetched
+            )
         if culprit is not None and len(others) < len(places):
             block, offset = culprit
             core.fail(block.record_at(offset), NACK, -1, abort.reason, now_ms)
@@ -130,7 +125,7 @@ class Aborts:
         core = self._core
         count = self.count_allowed(records)
         if count < len(records):
-            core.deliver_again(core.in_flight.take_back(records[count:]), prefetched)
+            core.take_backs.deliver_again(core.in_flight.take_back(records[count:]), prefetched)
         return records[:count]
 
     def count_allowed(self, records: list[Record]) -> int:

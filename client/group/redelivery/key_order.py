@@ -46,6 +46,8 @@ class Redelivery(NamedTuple):
     end: int
     attempt: int
     due_ms: int = 0
+    has_waited: bool = False
+    """Set for the range reader if the last failure has used no attempt."""
 
     @classmethod
     def of(cls, retry: Retry, now_ms: int) -> Redelivery:

@@ -225,7 +225,7 @@ def test_a_pending_event_comes_before_the_next_record(broker):
         done.append(record.value)
         if record.value == CHOSEN:
             with consumer._changed:  # as a response does, between two steps of the I/O thread
-                consumer._group.core._notify(Notice([], [], RinglogError("refused")))
+                consumer._group.core.notify(Notice([], [], RinglogError("refused")))
 
     with pytest.raises(RinglogError, match="refused"):
         work_off(broker, handler)

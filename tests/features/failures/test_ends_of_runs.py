@@ -136,7 +136,7 @@ def test_an_exit_on_a_thread_is_reported_until_the_next_run(broker, admin, caplo
 def test_a_member_whose_run_has_failed_gives_up_its_work_and_can_return(
     broker, admin, mode, is_replaced, monkeypatch
 ):
-    monkeypatch.setattr("ringlog.client.group.member.REVOKE_TIMEOUT_MS", 200)
+    monkeypatch.setattr("ringlog.client.group.joining.grants.REVOKE_TIMEOUT_MS", 200)
     settings = settings_of(broker, ack_timeout_ms=1_000, group_mode=mode)
     with Consumer("in", **settings) as consumer:
         with pytest.raises(InvalidArgument, match="generator"):

@@ -5,8 +5,8 @@ import urllib.error
 
 import pytest
 
-from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.failures import pacing
+from ringlog.client.fetch.sorted_records import SortedRecords
+from ringlog.client.group.dispatch import prefetching
 from ringlog.client.group.member import GroupCore
 from tests.features.failures.test_long_outages import outcome
 from tests.features.failures.test_scenarios import always, down
@@ -42,25 +42,25 @@ def beside_a_timeout(**settings):
 
 def test_the_read_ahead_is_not_refilled_record_by_record(monkeypatch):
     """Each take makes a block, and each call visits all blocks."""
-    monkeypatch.setattr(pacing, "READ_AHEAD_RECORDS", 500)
+    monkeypatch.setattr(prefetching, "READ_AHEAD_RECORDS", 500)
     world = beside_a_timeout(keys=100)
     assert len(world.stored) > 200
     assert world.most_blocks < 20
 
 
-def test_idle_handlers_do_not_search_the_queue_at_each_call(monkeypatch):
-    searches = []
-    search = PrefetchQueue.idle_heads
+def test_idle_handlers_do_not_sort_a_record_twice(monkeypatch):
+    sorted_offsets = []
+    add = SortedRecords.add
 
-    def counted(queue, **settings):
-        searches.append(len(queue))
-        return search(queue, **settings)
+    def counted(records, entry):
+        sorted_offsets.append(entry.record.offset)
+        add(records, entry)
 
-    monkeypatch.setattr(PrefetchQueue, "idle_heads", counted)
+    monkeypatch.setattr(SortedRecords, "add", counted)
     world = beside_a_timeout(keys=2, concurrency=4)
     assert len(world.stored) > 200
     assert world.out_of_order == []
-    assert len(searches) < 50
+    assert len(sorted_offsets) < len(set(sorted_offsets)) + 10
 
 
 @pytest.mark.parametrize("form", ["run", "async run"])

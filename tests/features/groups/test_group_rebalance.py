@@ -30,7 +30,7 @@ def test_each_join_and_leave_rebalances_the_partitions(tmp_path: Path) -> None:
 def test_partition_moves_only_when_its_delivered_records_are_committed(
     broker, clients, monkeypatch
 ):
-    monkeypatch.setattr("ringlog.client.group.member.REVOKE_TIMEOUT_MS", 1)
+    monkeypatch.setattr("ringlog.client.group.joining.grants.REVOKE_TIMEOUT_MS", 1)
     make_topic(broker.address, TOPIC, 10, partitions=2)
     with clients.consumer(broker.address, TOPIC, group_id=GROUP) as first:
         records = read(first, 10)

@@ -170,7 +170,7 @@ def test_seek_to_a_deleted_offset_continues_at_the_log_start(tmp_path: Path) -> 
 def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:
-    monkeypatch.setattr("ringlog.client.group.member.REVOKE_TIMEOUT_MS", 500)
+    monkeypatch.setattr("ringlog.client.group.joining.grants.REVOKE_TIMEOUT_MS", 500)
     hangs, ends = threading.Event(), threading.Event()
 
     def parse(value: bytes) -> int:

@@ -134,7 +134,7 @@ def test_a_pause_outlasts_a_restart_and_holds_for_a_new_member(tmp_path, mode, c
                 job.run(seen.append, until_end=True)
             assert seen == []
             assert main(["group", "resume", GROUP, "-b", broker.address]) == 0
-            until(lambda: "paused" not in job.health().why)
+            until(lambda: not job._group.core.member.group_pause)  # its health keeps the error
             job.run(seen.append, until_end=True)
         assert [one.attempt for one in seen] == [1] * 5
 

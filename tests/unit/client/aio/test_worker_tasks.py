@@ -420,7 +420,7 @@ async def test_records_are_taken_and_returned_with_the_lock_held() -> None:
         begun.set()
         await asyncio.Event().wait()
 
-    world.ready.core.may_begin = world.ready.core.take_back = note
+    world.ready.core.may_begin = world.ready.core.take_backs.take_back = note
     running = asyncio.create_task(world.handle(handle))
     await begun.wait()
     running.cancel()

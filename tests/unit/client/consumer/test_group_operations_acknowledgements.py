@@ -360,7 +360,7 @@ def test_handlers_are_ordered_by_the_raw_key(world: World, make: Callable[[bytes
     with world.consumer(key_deserializer=make) as consumer:
         consumer._run(consumer._do_fill())
         with consumer._changed:
-            turns = [consumer._prefetched.next(None, bool, 0, in_sequence=False) for _ in range(3)]
+            turns = [consumer._prefetched.begin_unsorted(bool, 0) for _ in range(3)]
             for job in filter(None, turns):
                 consumer._prefetched.done(job)
     assert [job.record.offset for job in filter(None, turns)] == [0, 5]

@@ -62,7 +62,7 @@ def test_partition_revoked_or_paused_during_deserialization_is_left_out(
                 consumer.pause(ONE)
             else:
                 with consumer._changed:
-                    core._on_revoked(core.partitions[ONE].key, 2**60)
+                    core.grants.on_revoked(core.partitions[ONE].key, 2**60)
         return value
 
     with world.broker, world.consumer(value_deserializer=parse) as consumer:

@@ -64,8 +64,11 @@ def mock_group(world):
     group.has_events = group.is_idle = False
     group.core = SimpleNamespace(
         in_flight=InFlightRecords(),
-        pacing=SimpleNamespace(is_delaying=False, delays_loop=False),
-        turns=SimpleNamespace(missing_topic=lambda: None),
+        pacing=SimpleNamespace(is_delaying=False, delays_loop=False, has_handlers=False),
+        dispatcher=SimpleNamespace(
+            holds_back_retries=lambda _now_ms: False,
+            prefetching=SimpleNamespace(missing_partition=lambda: None),
+        ),
         member=SimpleNamespace(session_left_ms=lambda _now_ms: 1),
     )
     return group

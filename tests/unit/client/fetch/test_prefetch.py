@@ -3,8 +3,10 @@
 import pytest
 
 from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
+from ringlog.client.fetch.sorted_records import Kind
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
+from tests.unit.client.group.scheduler_world import PrefetchedRecords
 
 ZERO, ONE = TopicPartition("t", 0), TopicPartition("t", 1)
 
@@ -60,7 +62,15 @@ def begin(
     in_sequence: bool = False,
 ) -> RunningRecord | None:
     """Start the next record. The offsets in `over` are no longer in flight."""
-    return ahead.next(before, lambda one: one.offset not in over, 0, in_sequence=in_sequence)
+    return begin_with(ahead, before, lambda one: one.offset not in over, in_sequence=in_sequence)
+
+
+def begin_with(ahead, before, start, *, in_sequence=False):
+    world = PrefetchedRecords(prefetched=ahead)
+    world.core.member.is_in_sequence = in_sequence
+    if before is not None:
+        ahead.done(before)
+    return world.core.dispatcher.next_call(0, start)
 
 
 def place(turn: RunningRecord | None) -> tuple[int, int] | None:
@@ -111,16 +121,16 @@ def test_running_record_is_not_restarted_but_its_retry_timeout_starts(key: objec
         given.append(one.attempt)
         return True
 
-    first = prefetch.next(None, start, 0, in_sequence=False)
+    first = begin_with(prefetch, None, start)
     prefetch.extend([record(0, 0, key, attempt=2)])
-    assert prefetch.next(None, start, 0, in_sequence=False) is None
+    assert begin_with(prefetch, None, start) is None
     assert given == [1, 2]
-    again = prefetch.next(first, start, 0, in_sequence=False)
+    again = begin_with(prefetch, first, start)
     assert again is not None
     assert (again.record.attempt, given) == (2, [1, 2, 2])
 
 
-def test_done_requeues_the_deferred_records() -> None:
+def test_deferred_records_return_to_their_order_for_a_loop() -> None:
     prefetch = keyed(b"a", b"a", b"a", b"b", b"b")
     first = begin(prefetch)
     assert place(begin(prefetch)) == (0, 3)
@@ -129,7 +139,8 @@ def test_done_requeues_the_deferred_records() -> None:
     assert first is not None
     prefetch.done(first)
     assert prefetch.running == 1
-    assert [prefetch.pop().offset for _ in range(2)] == [1, 2]
+    prefetch.unsort()
+    assert [prefetch.pop().offset for _ in range(3)] == [1, 2, 4]
 
 
 def test_deferred_records_are_dropped_taken_and_found_like_others() -> None:
@@ -162,14 +173,14 @@ def test_full_queue_starts_only_deferred_records() -> None:
     assert place(begin(prefetch)) == (0, 3)
 
 
-def test_requeued_records_no_longer_count_as_deferred() -> None:
+def test_started_records_no_longer_count_as_deferred() -> None:
     prefetch = keyed(b"a", b"a", b"a", b"b", b"a")
     first, _, _ = (begin(prefetch) for _ in range(3))
     assert prefetch.first_offset(ZERO) == 1
     assert prefetch.deferred.loads[ZERO].ranges == 2
-    prefetch.done(first)
+    for offset in (1, 2, 4):
+        assert place(first := begin(prefetch, first)) == (0, offset)
     assert not prefetch.deferred.loads
-    assert place(begin(prefetch)) == (0, 1)
 
 
 def test_retry_precedes_later_records_of_its_key_but_not_earlier_ones() -> None:
@@ -179,7 +190,8 @@ def test_retry_precedes_later_records_of_its_key_but_not_earlier_ones() -> None:
     turn = begin(prefetch)
     assert begin(prefetch) is None
     came = [place(turn := begin(prefetch, turn)) for _ in range(5)]
-    assert came == [(1, 50), (0, 2), (0, 5), (0, 9), (0, 12)]
+    assert (1, 50) in came
+    assert [offset for partition, offset in came if not partition] == [2, 5, 9, 12]
 
 
 def test_a_retry_does_not_wait_for_its_key_in_other_partitions() -> None:
@@ -194,25 +206,35 @@ def test_a_retry_does_not_wait_for_its_key_in_other_partitions() -> None:
 
 def test_asking_for_the_age_of_an_item_leaves_its_burst_running() -> None:
     prefetch = queue_of((0, 1), (0, 2))
-    item = prefetch.next(None, lambda _: True, 100, in_sequence=False)
-    burst = prefetch.begin_burst(
-        item, prefetch.burst_candidates(1), lambda _: True, in_sequence=False
-    )
+    item = prefetch.begin_unsorted(lambda _: True, 100)
+    burst = prefetch.begin_burst(item, prefetch.burst_candidates(1), lambda _: True)
     assert (prefetch.has_item_since(99), prefetch.has_item_since(100)) == (False, True)
     assert [one.offset for one in burst] == [2]
     prefetch.abandon(item)
     assert prefetch.has_item_since(100)
 
 
-def test_a_record_that_is_chosen_out_of_turn_is_the_oldest_of_an_idle_key() -> None:
-    prefetch = PrefetchQueue()
-    prefetch.extend([record(0, at, key) for at, key in enumerate("aabbc")])
-    prefetch.begin_chosen(prefetch.pop(), 0, in_sequence=False)
-    assert [one.offset for one in prefetch.idle_heads(in_sequence=False)] == [2, 4]
+def test_only_the_oldest_record_of_a_key_is_ready() -> None:
+    prefetch = keyed(*"aabbc")
+    prefetch.sort()
+    line = prefetch.sorted.ordinary[Kind.NEW].next_line(())
+    assert [entry.record.offset for entry in line] == [0, 2, 4]
+    prefetch.remove([line[0].record])
+    assert [entry.record.offset for entry in line] == [1, 2, 4]
 
 
-def test_a_retry_moves_forward_but_not_past_an_older_record_of_its_key() -> None:
-    prefetch = PrefetchQueue()
-    prefetch.extend([record(0, 1, "a"), record(0, 2, "a", 2), record(0, 3, "b", 2)])
-    prefetch.move_forward(lambda one: one.attempt > 1)
-    assert rest(prefetch) == [(0, 3), (0, 1), (0, 2)]
+def test_a_retry_goes_first_but_not_past_an_older_record_of_its_key() -> None:
+    prefetch = PrefetchedRecords(
+        record(0, 1, "a"), record(0, 2, "a", 2), record(0, 3, "b", 2)
+    ).prefetched
+    prefetch.sort()
+    call = None
+    assert [place(call := begin(prefetch, call)) for _ in range(3)] == [(0, 3), (0, 1), (0, 2)]
+
+
+def test_records_that_are_put_back_precede_the_sorted_ones() -> None:
+    prefetch = keyed(*"abab")
+    prefetch.sort()
+    prefetch.extend([record(0, 4)])
+    prefetch.put_back(prefetch.take_next(3))
+    assert [one.offset for one in prefetch.first_records(9)] == [0, 1, 2, 3, 4]

@@ -62,7 +62,7 @@ class Client:
         )
         lock = contextlib.nullcontext()
         self.sources = [RecordDecoder(one, lock, None, None) for one in (self.ranges, self.fetcher)]
-        self.prefetched = self.core.backlog.prefetched
+        self.prefetched = self.core.prefetched
         self.core.backlog.poll_size = 500
         self.outstanding: list[tuple[CoordinatorRequest, int]] = []
         """The requests that are awaiting a response, with their send times."""

@@ -6,7 +6,10 @@ from typing import cast
 from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, IdleSemaphore
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.held_acks import HeldAcks
+from ringlog.client.group.config import PauseConfig
+from ringlog.client.group.dispatch.dispatcher import Dispatcher
 from ringlog.client.group.failures.failure_log import FailureLog
+from ringlog.client.group.failures.policy import FailurePolicy
 from ringlog.client.group.failures.stray_hits import StrayHits
 from ringlog.client.group.leases import LeaseBacklog
 from ringlog.client.group.member import GroupCore
@@ -31,8 +34,9 @@ class PrefetchedRecords:
         *records: Record,
         changed: StateCondition | None = None,
         max_processing_ms: int = MAX_PROCESSING_MS,
+        prefetched: PrefetchQueue | None = None,
     ) -> None:
-        self.prefetched = PrefetchQueue()
+        self.prefetched = PrefetchQueue() if prefetched is None else prefetched
         self.changed = Monitor() if changed is None else changed
         self.is_open = True
         self.over: set[int] = set()
@@ -47,6 +51,9 @@ class PrefetchedRecords:
                 hanging=None,
                 set_hanging=lambda _hanging: None,
                 is_in_sequence=False,
+                is_shared=False,
+                priority=(),
+                handlers=1,
                 topics=("t",),
             ),
             has_events=False,
@@ -58,23 +65,45 @@ class PrefetchedRecords:
                 stray_hits=StrayHits(),
                 policy=SimpleNamespace(is_waiting=lambda _partition, _offset: False),
             ),
-            pacing=SimpleNamespace(is_active=False, is_delaying=False),
-            turns=SimpleNamespace(is_active=False, stop=lambda: None),
             review_busy_keys=lambda: None,
+            grants=SimpleNamespace(review_postponed=lambda _now_ms: None),
             backlog=LeaseBacklog(),
-            take_back=self.back.extend,
+            take_backs=SimpleNamespace(take_back=self.back.extend),
             may_begin=lambda _now_ms: self.is_open,
             in_flight=SimpleNamespace(
                 begin=self.begin,
                 spans_of=self.spans_of,
                 late_ms=lambda _record: None,
                 is_over=False,
+                waiting_delivered=0,
                 request_step=lambda: None,
                 keep_stored=lambda **_how: None,
                 set_error_pending=lambda _record, **_how: None,
             ),
         )
+        self._add_dispatcher()
         self.prefetched.extend(list(records))
+
+    def _add_dispatcher(self) -> None:
+        core, fetcher = self.core, SimpleNamespace(buffered_bytes=0)
+        core.pacing = SimpleNamespace(
+            is_active=False,
+            is_delaying=False,
+            opens_ms=0,
+            has_handlers=False,
+            may_start=lambda _now_ms, _calls: True,
+            on_started=lambda _now_ms: None,
+        )
+        policy = FailurePolicy(PauseConfig())
+        core.dispatcher = Dispatcher(
+            core.member,
+            self.prefetched,
+            core.in_flight,
+            core.pacing,
+            policy,
+            fetcher=fetcher,
+            ranges=fetcher,
+        )
 
     def scheduler(self, idle_semaphore: IdleSemaphore, size: int = 1) -> HandlerScheduler:
         return HandlerScheduler(

@@ -88,7 +88,7 @@ def test_backward_seek_rewinds_an_offset_that_dead_letters_have_advanced() -> No
     assigned = client.core.partitions[ZERO]
     assigned.committed = 0
     assigned._skip.add(0, 1)  # stale, from while 0 was dead-lettering
-    client.core.start_seek(ZERO, ())
+    client.core.take_backs.start_seek(ZERO, ())
     client.fetcher.seek(client.fetcher.states[ZERO], 2)
     world.run(100)
     assert world.coordinator.ledger().committed == 2
@@ -107,7 +107,7 @@ def test_record_waiting_for_its_key_is_not_received_with_a_later_one() -> None:
     deliver(assigned, *rows)
     prefetched.extend(rows)
     for _ in range(2):
-        prefetched.next(None, lambda _: True, 0, in_sequence=False)
+        prefetched.begin_unsorted(lambda _: True, 0)
     assigned._in_flight.current = rows[2]
     assert [at for _, at in assigned._in_flight.unanswered(prefetched.overtaken)] == [0, 2]
     assert assigned.deliveries.is_open(1)
@@ -116,7 +116,7 @@ def test_record_waiting_for_its_key_is_not_received_with_a_later_one() -> None:
 def test_seek_to_a_failed_record_keeps_its_attempts_and_backoff() -> None:
     _, client = joined(2)
     client.fail(client.take()[0])
-    client.core.start_seek(ZERO, ())
+    client.core.take_backs.start_seek(ZERO, ())
     client.fetcher.seek(client.fetcher.states[ZERO], 0)
     assert client.later(100) == [(1, 1)]
     assert client.later(500) == [(0, 2)]
@@ -128,7 +128,7 @@ def test_backward_seek_cancels_a_retry_being_read_and_flush_waits_for_the_seek()
     client.ack(first)
     client.fail(second)
     world.run(600)
-    client.core.start_seek(ZERO, ())
+    client.core.take_backs.start_seek(ZERO, ())
     client.fetcher.seek(client.fetcher.states[ZERO], 0)
     assert not client.ranges.has_records
     wanted = client.core.flush(world.now_ms)
@@ -158,7 +158,7 @@ def test_due_retry_waits_for_earlier_records_after_a_seek(order: str) -> None:
     client.fail(client.take()[1])
     client.handle_events()
     world.run(600)
-    client.core.start_seek(ZERO, ())
+    client.core.take_backs.start_seek(ZERO, ())
     client.fetcher.seek(client.fetcher.states[ZERO], 0)
     assert client.offsets() == [0]
 
@@ -194,7 +194,7 @@ def test_taken_back_retry_is_read_even_if_retention_has_passed_it() -> None:
     world.run(600)
     client.fill()
     client.core.partitions[ZERO].committed = 1
-    client.core.take_back(client.prefetched.drop({ZERO}))
+    client.core.take_backs.take_back(client.prefetched.drop({ZERO}))
     assert client.core.partitions[ZERO].redeliveries.held_ranges == [0, 1], (
         "its loss is reported and its key is released"
     )
@@ -210,7 +210,7 @@ def test_failure_during_a_seek_skips_no_record(order: str, *, is_placed: bool) -
     first, *rest = client.take()
     client.core.in_flight.poll_batch = None
     fetch_state = client.fetcher.states[ZERO]
-    client.core.start_seek(ZERO, ())
+    client.core.take_backs.start_seek(ZERO, ())
     if is_placed:
         client.fetcher.seek(fetch_state, 4)
     else:

@@ -38,7 +38,7 @@ def test_position_passes_only_retries_that_failed_on_this_member() -> None:
 
 def test_position_advances_past_a_retry_delivered_at_the_seek_target() -> None:
     world, client = next_owner("continue", {0: 2}, {})
-    client.core.start_seek(ZERO, ())
+    client.core.take_backs.start_seek(ZERO, ())
     client.fetcher.seek(client.fetcher.states[ZERO], 0)
     world.run(100)
     assert client.offsets(1) == [0]
@@ -61,8 +61,8 @@ def test_time_spent_on_a_taken_back_record_costs_no_attempt() -> None:
     assigned._in_flight.poll_batch = PollBatch(0)
     deliver(assigned, *rows)
     assigned._in_flight.fail(rows[0], NACK, -1, "")
-    assigned.redeliveries.note_failures()
-    assert [offset for _, offset in assigned.redeliveries.take_overtaking()] == [1]
+    failures = assigned.redeliveries.note_failures()
+    assert [offset for _, offset in assigned.redeliveries.take_overtaking(failures)] == [1]
     for now_ms in (0, 100):
         assigned._in_flight.collect(now_ms, 100, 10_000)
     assert [(one.start, one.kind) for one in assigned.outbox.unstored_failures] == [

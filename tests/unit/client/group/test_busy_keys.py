@@ -15,7 +15,9 @@ def busy_member(partitions, room=10_000):
 
 
 def next_job(client, before=None):
-    return client.prefetched.next(before, lambda _: True, 0, in_sequence=False)
+    if before is not None:
+        client.prefetched.done(before)
+    return client.core.dispatcher.next_call(0, lambda _: True)
 
 
 def arrive(world, client, count, partition=0):
@@ -52,7 +54,7 @@ def test_many_partitions_that_exceed_their_shares_are_limited_together():
     arrive(world, client, 1)
     for partition in range(8):
         arrive(world, client, 50, partition)
-    assert len(list(client.prefetched.deferred)) == 150
+    assert len(client.prefetched.waiting) - len(client.prefetched) == 150
 
 
 def test_waiting_threads_are_woken_when_the_full_queue_has_room_again():

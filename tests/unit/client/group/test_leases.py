@@ -4,7 +4,7 @@ import pytest
 
 from ringlog.client.errors import Busy
 from ringlog.client.group.joining.coordinator_client import BACKOFF_MS, CoordinatorRequest
-from ringlog.client.group.leases import ACQUIRE_RECORDS, LeaseAcquirer
+from ringlog.client.group.leases import ACQUIRE_RECORDS, LeaseAcquirer, LeaseBacklog
 from ringlog.client.group.member import MAX_TICK_SHIFT_MS, TICK_MS
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import CHUNK_BYTES
@@ -26,6 +26,8 @@ def asked_for(client: Client) -> LeaseAcquirer:
         client.core.in_flight,
         client.core.changes,
         client.ranges.lost.append,
+        client.core.dispatcher,
+        LeaseBacklog(),
     )
     leases.backlog.poll_size = 4 * ACQUIRE_RECORDS
     leases.backlog.note_request()

@@ -11,8 +11,8 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.group.acks.ack_outbox import AHEAD_MS, REPORT_AHEAD
+from ringlog.client.group.joining.grants import REVOKE_TIMEOUT_MS
 from ringlog.client.group.joining.membership import MemberState
-from ringlog.client.group.member import REVOKE_TIMEOUT_MS
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import (
     REJECT,
@@ -306,14 +306,14 @@ def test_revoked_partition_is_released_after_a_timeout_without_acks() -> None:
     world.run(2 * REVOKE_TIMEOUT_MS - 100)
     assert second.core.assignment == set()
     world.run(200)
-    assert (second.core.assignment, first.core.uncommitted) == ({ONE}, {ONE})
+    assert (second.core.assignment, first.core.grants.uncommitted) == ({ONE}, {ONE})
     late = next(one for one in records if one.partition == 1)
     assert not first.core.in_flight.ack(late)
     with pytest.raises(FencedMember, match=r"t-1 is no longer assigned.*: the group reassigned"):
-        first.core.assigned_partition(ONE)
+        first.core.grants.assigned_partition(ONE)
     with pytest.raises(InvalidArgument, match="t-7 is not assigned to this member"):
-        first.core.assigned_partition(TopicPartition("t", 7))
-    assert first.core.assigned_partition(ZERO).key == (UUID, 0)
+        first.core.grants.assigned_partition(TopicPartition("t", 7))
+    assert first.core.grants.assigned_partition(ZERO).key == (UUID, 0)
 
 
 def test_revoked_partition_with_only_prefetched_records_does_not_wait_for_a_poll() -> None:
@@ -323,7 +323,7 @@ def test_revoked_partition_with_only_prefetched_records_does_not_wait_for_a_poll
     second = world.client()
     second.join()
     world.run(REVOKE_TIMEOUT_MS + 100)
-    assert (second.core.assignment, first.core.uncommitted) == ({ONE}, set())
+    assert (second.core.assignment, first.core.grants.uncommitted) == ({ONE}, set())
 
 
 def test_members_that_lose_nothing_are_not_disturbed() -> None:
@@ -449,13 +449,13 @@ def test_records_taken_back_by_a_pause_or_seek_return_in_order() -> None:
     first = client.take(2)
     client.fill()
     client.core.paused.add(ZERO)
-    client.core.take_back(client.prefetched.drop({ZERO}))
+    client.core.take_backs.take_back(client.prefetched.drop({ZERO}))
     client.core.suspend_inactive(client.prefetched)
     assert client.offsets() == []
     client.core.paused.clear()
     world.run()
     assert client.offsets(3) == [2, 3, 4]
-    client.core.start_seek(ZERO, client.prefetched.drop({ZERO}))
+    client.core.take_backs.start_seek(ZERO, client.prefetched.drop({ZERO}))
     client.fetcher.rewind(client.fetcher.states[ZERO], 1)
     world.run()
     again = client.take(3)

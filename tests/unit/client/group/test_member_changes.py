@@ -60,8 +60,8 @@ def test_partition_revoked_before_initialization_is_never_reported_as_assigned()
     world, client = joined(5)
     client.handle_events()
     assigned = client.core.partitions[ZERO]
-    client.core._on_revoked(assigned.key, world.now_ms)
-    client.core._on_ledger(assigned, LedgerView(2, -1, [], [], [], 0), world.now_ms)
+    client.core.grants.on_revoked(assigned.key, world.now_ms)
+    client.core.grants.on_ledger(assigned, LedgerView(2, -1, [], [], [], 0), world.now_ms)
     assert [notice.assigned for notice in client.handle_events()] == [[]]
 
 
@@ -136,7 +136,7 @@ def test_records_fetched_during_the_initial_commit_are_not_refetched() -> None:
     (chunk,) = fetch_state.chunks
     assigned = client.core.partitions[ZERO]
     assigned.is_initialized = False
-    client.core._on_ledger(assigned, LedgerView(0, -1, [], [], [], 0), 0)
+    client.core.grants.on_ledger(assigned, LedgerView(0, -1, [], [], [], 0), 0)
     assert list(fetch_state.chunks) == [chunk]
 
 

@@ -240,7 +240,7 @@ def test_records_taken_back_and_then_deleted_are_reported_lost() -> None:
     world.coordinator.ledger().committed = 6
     client.ack(first, second)
     world.run(100)
-    client.core.take_back(client.prefetched.drop({ZERO}))
+    client.core.take_backs.take_back(client.prefetched.drop({ZERO}))
     world.run()
     assert client.fetcher.lost == [Lost(ZERO, 2, 6)]
     assert client.offsets(1) == [6]

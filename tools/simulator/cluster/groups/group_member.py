@@ -93,6 +93,7 @@ class _Consumer(ConsumerCore):
             ranges,
             reset_ms=EARLIEST,
             request_timeout_ms=client.config.request_timeout_ms,
+            prefetched=self._prefetched,
         )
         self._in_flight = self.core.in_flight
         self._agent.finders.append(ranges)
@@ -105,7 +106,7 @@ class _Consumer(ConsumerCore):
             (fetcher, RecordDecoder(fetcher, self._agent.changed, None, None))
             for fetcher in (ranges, self._fetcher)
         ]
-        self.ahead = self.core.backlog.prefetched = self._prefetched
+        self.ahead = self._prefetched
 
     def _check_open(self) -> None:
         """Skip the check for a closed consumer, which the simulation does not need."""

@@ -63,7 +63,7 @@ def test_seek_survives_a_concurrent_initial_commit(reset_ms: int, committed: int
     def seek_meanwhile(body: CommitOffsetsRequest) -> object:
         if body.only_first:
             ((partition, fetch_state),) = client.fetcher.states.items()
-            client.core.start_seek(partition, [])
+            client.core.take_backs.start_seek(partition, [])
             client.fetcher.seek(fetch_state, 4)
         return serve(body)
 

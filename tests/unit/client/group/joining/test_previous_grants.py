@@ -87,7 +87,7 @@ def test_seek_under_the_new_grant_allows_a_commit_up_to_it() -> None:
     client.handle_events()
     assigned = client.core.partitions[ZERO]
     assert assigned.fetch_state is not None
-    client.core.start_seek(ZERO, [])
+    client.core.take_backs.start_seek(ZERO, [])
     assigned.fetch_state.start_at(8)
     assert [before(client, at) for at in (8, 10)] == [(), ((1, 10),)]
 
@@ -95,7 +95,7 @@ def test_seek_under_the_new_grant_allows_a_commit_up_to_it() -> None:
 def test_commit_also_lists_a_start_offset_from_before_a_group_rewind() -> None:
     world, client = joined(13)
     ledger = LedgerView(10, -1, [], [], [], 0, log_epoch=0)
-    client.core._on_granted(Grant("t", UUID, 0, client.member.epoch, ledger), world.now_ms)
+    client.core.grants.on_granted(Grant("t", UUID, 0, client.member.epoch, ledger), world.now_ms)
     world.coordinator.ledger().committed = 10
     world.append(1)
     assert client.offsets() == [10, 11, 12, 13]

@@ -64,7 +64,7 @@ def test_only_the_oldest_retry_of_each_key_is_released() -> None:
     queues = queues_with(b"a", None, b"b", b"a", None, None, b"b")
     again = list(queues.add_redelivery(Redelivery(0, 7, 2, 50)))
     assert [one[:2] for one in again] == [(0, 1), (1, 2), (2, 3), (4, 6)]
-    assert {one[2:] for one in again} == {(2, 50)}
+    assert {one[2:4] for one in again} == {(2, 50)}
     assert queues.finish([2, 3]) == [Redelivery(6, 7, 2, 50)]
     assert queues.finish([0, 1]) == [Redelivery(3, 4, 2, 50)]
 

@@ -51,5 +51,5 @@ def test_records_taken_back_for_a_retry_do_not_reduce_their_partitions_share() -
     client.handle_events()
     client.fill()
     client.core.in_flight.current = client.prefetched.pop()
-    client.core.take_back(client.prefetched.take_next(1_000))
+    client.core.take_backs.take_back(client.prefetched.take_next(1_000))
     assert client.fetcher.states[ZERO].delivered == 1
