@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from ringlog.client import Admin, AsyncAdmin
 from ringlog.client.runtime import handler_sends
+from tests.fixtures.broker import InProcessBroker
 from tests.runner import leftovers
 
 leftovers.GRACE_S = 0.2
@@ -31,6 +32,15 @@ def shared():
 
 def test_shared_server_starts_a_thread(shared):
     shared.submit(hang).result()
+
+@pytest.fixture(scope="module")
+def shared_admin(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("shared")
+    with InProcessBroker(folder) as broker, Admin(broker.address) as admin:
+        yield admin
+
+def test_shared_client_starts(shared_admin):
+    shared_admin.list_topics()
 
 def test_thread():
     hang()

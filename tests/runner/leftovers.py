@@ -2,7 +2,8 @@
 
 Otherwise a later test in the same process would fail instead, and only in some orders.
 What a fixture of a module or of the session starts is not the test's, and neither is a thread that
-one of its threads starts later, as a shared broker's pool does.
+one of its threads starts later, as a shared broker's pool does. The same holds for a client that
+such a fixture has made, although it starts only with the first test that uses it.
 """
 
 import sys
@@ -57,7 +58,15 @@ def _running():
     return {*threads, *blocking, *asynchronous}
 
 
+def _existing():
+    """Return what is running, and the clients that may start later."""
+    return {*_running(), *io_thread._clients.copy(), *io_loop._clients.copy()}
+
+
 def _left_by(item):
+    for client in io_thread._clients.copy():
+        if client in _shared and client._thread is not None:
+            _shared.add(client._thread)
     names = [_describe(one) for one in _running() if one not in _shared and not _is_idle(one)]
     return sorted(names) + ["a worker"] * (len(HAS_WORKERS) - item.stash[_WORKERS])
 
@@ -82,11 +91,11 @@ def pytest_configure():
 def pytest_fixture_setup(fixturedef):
     if fixturedef.scope == "function":
         return (yield)
-    before = _running()
+    before = _existing()
     try:
         return (yield)
     finally:
-        _shared.update(_running() - before)
+        _shared.update(_existing() - before)
 
 
 @pytest.hookimpl(tryfirst=True)
