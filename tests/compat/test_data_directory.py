@@ -47,6 +47,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_14_0", [level_14_data]),
     ],
 )
+@pytest.mark.own_process
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):
     def verify():
         return {main(["log", "verify", str(data)]) for data in tmp_path.rglob("data")}

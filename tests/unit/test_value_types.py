@@ -14,6 +14,7 @@ CHANGED_IN_PLACE = {
     "PartitionReport", "RecoveryReport", "RunningRecord", "Session", "TimedCall",
     "AsyncScheduledDelivery", "ScheduledDelivery", "Call", "Hold", "Row", "FailingRecord",
     "Batch", "NativeProduce", "ProduceCall", "RunState", "Task", "WaitingAcquire", "Writer",
+    "Entry",
     "ModelBytesType", "ModelType",  # like msgspec's own, which a recursive type completes later
 }  # fmt: skip
 """Public structs that hold mutable state. Protocol messages are also exempt."""

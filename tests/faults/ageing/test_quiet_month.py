@@ -101,6 +101,7 @@ def test_a_subscription_that_lost_messages_gets_the_others(broker, calendar, mon
         assert consumer.receive(timeout_millis=int(WAIT_TIMEOUT_S * 1000)).value() == Order(2)
 
 
+@pytest.mark.own_process
 def test_a_celery_queue_repeats_no_finished_task(broker, calendar):
     url = f"ringlog://{broker.address}"
     with kombu.Connection(url) as connection, connection.SimpleQueue("jobs") as queue:
