@@ -160,6 +160,15 @@ class GroupProgress(msgspec.Struct, frozen=True):
     """False if `lag` is only an upper bound, or unknown."""
     lag_seconds: float = -1
     """For how long the oldest unfinished record has been in the cluster, or -1 if unknown."""
+    stalled_seconds: float = 0
+    """For how long the committed offset has stood still with records after it.
+
+    The time in which the partition waits for its turn or for a rate's permit does not count.
+    """
+    finished_ahead: int = 0
+    """The number of finished offsets above the committed offset."""
+    resets: int = 0
+    """A number that changes with each reset, and can change with the coordinator."""
 
     @property
     def lag(self) -> int:
@@ -198,6 +207,9 @@ class GroupProgress(msgspec.Struct, frozen=True):
             row.unfinished,
             row.is_exact and row.high_watermark >= 0,
             row.waited_ms / 1000 if row.waited_ms >= 0 else -1,
+            stalled_seconds=row.stalled_ms / 1000,
+            finished_ahead=row.finished_ahead,
+            resets=row.resets,
         )
 
 
@@ -243,17 +255,24 @@ class GroupInfo(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> int:
-        """The sum of the lag of all partitions whose lag is known.
+        """The sum of the lag of all partitions whose lag is known. Only a known lag is 0.
 
-        `health` is not `ok` while any partition's lag is unknown.
+        If a part is unknown and the rest has no lag, this is -1. `health` is then not `ok`.
         """
-        return sum(max(0, row.lag) for row in self.partitions)
+        known = sum(max(0, row.lag) for row in self.partitions)
+        is_unknown = self._is_unstarted or any(row.lag < 0 for row in self.partitions)
+        return -1 if is_unknown and not known else known
 
     @property
     def lag_seconds(self) -> float:
         """The highest `lag_seconds` of the partitions, or -1 if that of any is unknown."""
         times = [row.lag_seconds for row in self.partitions if row.lag]
-        return -1 if -1 in times else max(times, default=0)
+        return -1 if self._is_unstarted or -1 in times else max(times, default=0)
+
+    @property
+    def _is_unstarted(self) -> bool:
+        """Whether nothing says which topics the group is behind in."""
+        return not self.partitions and self.health != "ok"
 
     @property
     def unread_topics(self) -> tuple[str, ...]:

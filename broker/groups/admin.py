@@ -159,6 +159,11 @@ def describe(
         for name in sorted({*group.first_seen, *group.topic_names()} & topics.keys())
         for row in _partitions(context, group_id, group, name)
     ]
+    now_ms = context.runtime.monotonic_ms()
+    if group.membership:
+        heartbeats.sample_stalls(now_ms)
+        for row in rows:
+            row.stalled_ms = heartbeats.stalls.waited_ms((row.topic_uuid, row.partition), now_ms)
     if health.state != "stuck":
         health = _damage_health(context, rows) or health
     return DescribeGroupResponse(
@@ -310,12 +315,14 @@ def _partitions(
             held_back=context.ends.held_back(key),
             suspects=_count_suspects(ledger) if ledger.careful_until > ledger.committed else 0,
             gaps=gaps.get(number, ()),
+            resets=ledger.resets,
         )
         if row.committed < 0 and group.is_added_later(name, key):
             row.committed = 0
         if row.unsettled:
             row.retrying = sum(end - start for start, end, one in ledger.retries if one.attempt > 1)
             row.parking = ledger.parking.record_count
+            row.finished_ahead = ledger.settled.record_count
         if row.unsettled or context.ends.has_trouble:
             row.trouble, hint = _partition_problem(context, group_id, key, ledger)
             row.hint = for_group(hint, group_id)

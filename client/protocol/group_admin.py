@@ -114,6 +114,12 @@ class GroupPartition(Message):
     """False if `unfinished` is only an upper bound."""
     waited_ms: Int64 = -1
     """The time since the oldest of those records arrived."""
+    stalled_ms: Int64 = 0
+    """For how long the committed offset has stood still, although it could have moved."""
+    finished_ahead: Int64 = 0
+    """The number of finished offsets above the committed offset."""
+    resets: Int64 = 0
+    """Changes whenever the committed offset is set, instead of passing finished records."""
 
 
 class DescribeGroupResponse(Message):

@@ -6,7 +6,8 @@ from ringlog.client import InvalidArgument, OffsetOutOfRange, RinglogError
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.errors import GroupNotEmpty, RepeatedOutputs
 from ringlog.client.group_info import ResetPreview
-from ringlog.services.console.findings import diagnose, has_failing_calls, plural
+from ringlog.services.console.diagnosis import diagnose, has_failing_calls
+from ringlog.services.console.findings import plural
 from ringlog.services.console.overview import GroupRow
 from ringlog.services.console.visit import Outcome, Visit, offsets_text, parse_offsets, url
 
@@ -25,7 +26,7 @@ def detail(visit: Visit) -> Response:
     group = visit.session.monitor.latest().groups.get(name)
     if group is None:  # newer than the last sample, or not listed in the overview
         info = visit.admin.describe_group(name)
-        group = GroupRow(info, 0, *diagnose(info, {}))
+        group = GroupRow(info, 0, *diagnose(info))
     rows = sorted(group.info.partitions, key=lambda row: (not row.trouble, row.lag == 0))
     members = visit.page(group.info.members, "members")
     return visit.render(

@@ -31,5 +31,7 @@ def seconds_text(seconds: float) -> str:
 def catch_up_text(group: GroupInfo) -> str:
     """Return the time until a group has caught up, or `-` if it has no lag or is not gaining."""
     return (
-        seconds_text(group.catch_up_seconds) if group.lag and group.catch_up_seconds >= 0 else "-"
+        seconds_text(group.catch_up_seconds)
+        if group.lag > 0 and group.catch_up_seconds >= 0
+        else "-"
     )

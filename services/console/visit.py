@@ -18,7 +18,7 @@ from starlette.responses import HTMLResponse
 from ringlog import __version__
 from ringlog.client import InvalidArgument, RinglogError
 from ringlog.registry.access import SUPERUSERS
-from ringlog.services.console import findings, lag_text, overview, payloads
+from ringlog.services.console import diagnosis, findings, lag_text, overview, payloads
 from ringlog.services.console.clients import Clients
 from ringlog.services.console.rights import Rights
 from ringlog.storage.shell import shell_command
@@ -221,7 +221,7 @@ TEMPLATES.globals.update(shell_command=shell_command, url=url, version=__version
 TEMPLATES.filters.update(
     broker_state=overview.broker_state,
     catch_up=lag_text.catch_up_text,
-    has_readable_lag=findings.has_readable_lag,
+    has_readable_lag=diagnosis.has_readable_lag,
     lag=lag_text.records_text,
     seconds=lag_text.seconds_text,
     for_named_cluster=for_named_cluster,

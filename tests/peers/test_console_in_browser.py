@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.schemas import AvroSerializer
-from ringlog.services.console import findings
+from ringlog.services.console import diagnosis
 from ringlog.testing import LocalBroker
 from tests.features.kafka.members import ConsumerMember, await_coordinator, commit, offsets
 from tests.features.kafka.wire import KafkaBroker, batch
@@ -207,14 +207,14 @@ def test_a_dead_broker_turns_the_overview_red(page, tmp_path):
 
 @pytest.mark.parametrize("trouble", [blocked_partition, hung_beside_idle_groups])
 def test_a_stall_leads_the_overview(broker, page, trouble, tmp_path, monkeypatch):
-    monkeypatch.setattr(findings, "STALLED_AFTER_S", 3)
+    monkeypatch.setattr(diagnosis, "STALLED_AFTER_S", 3)
     with Admin(broker.address) as admin, console_for(broker.address) as url:
         admin.create_topic("orders", 2)
         page.goto(url)
         with trouble(broker.address):
             see(page, "1 group needs attention")
             page.screenshot(path=tmp_path / "overview.png")
-            assert "stalled at offset 0 of orders-0" in page.locator(".finding").first.inner_text()
+            assert "is stalled: offset 0 of orders-0" in page.locator(".finding").first.inner_text()
 
 
 def test_an_outage_keeps_a_typed_record_and_gives_one_download(page):

@@ -19,9 +19,8 @@ from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress, ResetPreview
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of, unambiguous_time
-from ringlog.services.console.findings import has_failing_calls
+from ringlog.services.console.diagnosis import diagnose, has_failing_calls
 from ringlog.services.console.lag_text import catch_up_text, records_text, seconds_text
-from ringlog.storage.shell import shell_command
 from ringlog.storage.suggestions import for_named_cluster
 from ringlog.tools.cli.confirmation import confirm, must_confirm, yes_option
 from ringlog.tools.cli.dry_runs import DryRun, print_dry_run
@@ -428,7 +427,7 @@ def _title(found: GroupInfo) -> str:
     lag = records_text(found.partitions, spec="")
     state = "paused" if found.pause else found.state
     title = f"{found.group_id}: {state}, {members}, lag {lag}, {found.health}"
-    if found.lag and found.catch_up_seconds >= 0:
+    if found.lag > 0 and found.catch_up_seconds >= 0:
         return f"{title}, caught up in {catch_up_text(found)}"
     return title
 
@@ -446,7 +445,7 @@ def _progress(found: GroupInfo) -> tuple[list[str], list[list[object]]]:
     columns = [*_COLUMNS, *(_OPTIONAL_COLUMNS[place] for place in shown)]
     if sys.stdout.isatty():
         columns = [_IN_TERMINAL.get(name, name) for name in columns]
-    if found.lag:
+    if found.lag > 0:
         columns.append("oldest")
         for cells, row in zip(rows, found.partitions, strict=True):
             cells.append(seconds_text(row.lag_seconds) if row.lag else "-")
@@ -481,13 +480,10 @@ def _problems(found: GroupInfo) -> list[str]:
         for row in found.partitions
         if row.trouble
     ]
-    problems = rows or ([f"{found.why} ({found.hint})"] if found.why else [])
-    if found.busy:
-        problems.append(f"the pause is not complete: {found.busy}")
-    for topic in found.unread_topics:
-        forget = shell_command("ringlog group delete", found.group_id, topic=topic)
-        problems.append(f"no member reads {topic} (if the group is done with it, run {forget})")
-    return problems
+    for problem in diagnose(found).problems:
+        if not (rows and problem.reason == found.why):  # the rows give that reason in full
+            rows.append(f"{problem.reason} ({problem.hint})")
+    return rows
 
 
 def _is_running(admin: Admin, group_id: str) -> bool:

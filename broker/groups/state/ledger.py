@@ -243,6 +243,7 @@ class Ledger:
         "parking",
         "partition",
         "rejected",
+        "resets",
         "retries",
         "rewinds",
         "rewound",
@@ -272,6 +273,8 @@ class Ledger:
         """Total number of records rejected while dead letters were disabled."""
         self.rewound = 0
         """Total number of finished records that were lost in log truncations."""
+        self.resets = 0
+        """How often the committed offset was set, so that this is no throughput. Not persisted."""
         self.rewinds: Rewinds = ()
         """Which redriven copies to skip. See the module `rewinds`."""
         self.settled = RangeSet()
@@ -567,6 +570,7 @@ class Ledger:
         if command.keeps:
             self._settle(self.committed, command.offset)
             return
+        self.resets += 1
         self.committed = self.search_from = command.offset
         self.rewinds = command.rewinds
         self.careful_until = 0

@@ -15,6 +15,7 @@ import pytest
 from ringlog.client import BatchProducer, Consumer
 from ringlog.client.protocol.health import problem
 from ringlog.registry.placement.ring import broker_ring
+from ringlog.services.console import diagnosis
 from ringlog.services.console.charts import ring_shares
 from ringlog.services.console.overview import Monitor
 from ringlog.tools.cli import main
@@ -25,7 +26,7 @@ from tests.fixtures.processes import command, environment
 from tests.fixtures.waiting import until
 
 
-def test_rates_lag_and_stalls_follow_the_offsets(broker, admin):
+def test_rates_and_lag_follow_the_offsets(broker, admin):
     now = [1000.0]
     monitor = Monitor(admin, lambda: now[0])
 
@@ -43,50 +44,18 @@ def test_rates_lag_and_stalls_follow_the_offsets(broker, admin):
                 producer.send("orders", b"x", partition=0)
         until(lambda: admin.describe_group("billing").lag == 30)
         assert after(10).history[-1][1:] == (3, 0, 30)
-        assert after(60).groups["billing"].state == "stalled"
 
-        consumer.ack(until(lambda: consumer.poll(1))[0])
-        until(lambda: admin.describe_group("billing").lag == 29)
+        records = read(consumer, 30)
+        consumer.commit(records[1:11])  # the first record holds the committed offset
         overview = after(2)
-        assert overview.history[-1][1:] == (0, 0.5, 29)
+        assert overview.history[-1][1:] == (0, 5, 20)
         assert overview.findings == []
+
+        consumer.commit(records[:1])
+        assert after(2).history[-1][1:] == (0, 0.5, 19)
+        admin.reset_group("billing", "orders", "latest", force=True)
+        assert after(2).history[-1][1:] == (0, 0, 0)
         assert len(after(3600).history) == 1
-
-
-def test_a_partition_that_waits_its_turn_at_a_slow_consumer_is_not_stalled(broker, admin):
-    now = [1000.0]
-    monitor = Monitor(admin, lambda: now[0])
-
-    def after(seconds):
-        now[0] += seconds
-        monitor.refresh()
-        return monitor.latest()
-
-    def row(number):
-        return admin.describe_group("billing").partitions[number]
-
-    with BatchProducer(broker.address) as producer:
-        for number in range(10):
-            producer.send("orders", b"x", partition=number % 2)
-    with Consumer("orders", group_id="billing", bootstrap_servers=broker.address) as consumer:
-        records = {(one.partition, one.offset): one for one in read(consumer, 10)}
-        until(lambda: row(0).committed == row(1).committed == 0)
-        after(0)
-        consumer.ack(records[0, 0])
-        until(lambda: row(0).committed == 1)
-        overview = after(70)
-        assert (overview.health.text, overview.groups["billing"].state) == ("Healthy", "consuming")
-        (note,) = overview.notes
-        assert "orders-1" in note.text
-
-        (stall,) = after(70).notes  # the consumer hangs
-        assert (stall.label, len(stall.effects)) == ("stalled", 1)
-
-        consumer.ack(records[0, 1])
-        consumer.ack(records[1, 1])  # leaves out offset 0
-        until(lambda: row(0).committed == 2 and row(1).unsettled)
-        (stall,) = after(2).notes
-        assert "stalled at offset 0 of orders-1" in stall.text
 
 
 def test_an_offset_gap_is_no_throughput(tmp_path):
@@ -103,7 +72,8 @@ def test_an_offset_gap_is_no_throughput(tmp_path):
         now[0] += 1
         monitor.refresh()
         assert monitor.latest().history[-1][1:] == (4, 0, 14)
-        site.admin.reset_group("g", "t", "latest")
+        with Consumer("t", group_id="g", bootstrap_servers=site.address) as consumer:
+            consumer.commit(read(consumer, 14))
         now[0] += 1
         monitor.refresh()
         assert monitor.latest().history[-1][1:] == (0, 14, 0)
@@ -180,7 +150,7 @@ def test_the_overview_has_the_problems_of_the_status_and_counts_no_notes(broker,
 
 
 def test_a_blocked_partition_is_found_while_another_advances(broker, admin, browser, capsys):
-    stall = "Group billing is stalled at offset 0 of orders-0, 3 records behind: a record failed"
+    stall = "Group billing is stalled: offset 0 of orders-0 failed, and retry_order=block"
     with blocked_partition(broker.address):
         overview = browser.wait_for("/", stall).text
         group = browser.open("/groups/billing").text
@@ -188,25 +158,24 @@ def test_a_blocked_partition_is_found_while_another_advances(broker, admin, brow
     top = capsys.readouterr().out
     for shown in (overview, group, top):
         assert stall in shown
-        assert "Fix the handler" in shown
+        assert "fix the handler" in shown
         assert "of orders-1" not in shown
         assert "consuming" not in shown
     assert "1 group needs attention" in overview
     assert "1 group needs attention" in top
 
 
-def test_a_hung_handler_comes_before_idle_groups(broker, admin):
-    now = [1000.0]
-    monitor = Monitor(admin, lambda: now[0])
+def test_a_hung_handler_comes_before_idle_groups(broker, admin, monkeypatch):
+    monitor = Monitor(admin)
     with hung_beside_idle_groups(broker.address):
         until(lambda: all(p.committed == 0 for p in admin.describe_group("shipping").partitions))
         assert monitor.latest().health.level == "ok"
-        now[0] += 60
-        monitor.refresh()
+        monkeypatch.setattr(diagnosis, "STALLED_AFTER_S", 0.1)
+        until(lambda: monitor.refresh() or monitor.latest().health.level == "bad")
     overview = monitor.latest()
     assert overview.health[:3] == ("bad", "1 group needs attention", "See also 6 notes.")
     assert [one.label for one in overview.findings] == ["stalled", *["note"] * 6]
-    assert "Check the consumer 'packer'" in overview.findings[0].hint
+    assert "has not been acknowledged by 'packer'" in overview.findings[0].text
 
 
 def test_an_overdue_sample_makes_the_health_unknown(admin, monkeypatch):

@@ -7,7 +7,7 @@ import pytest
 
 from ringlog.client import BatchProducer, Consumer
 from ringlog.client.group.failures import policy
-from ringlog.services.console import findings
+from ringlog.services.console import diagnosis
 from tests.features.console.test_true_previews import handle_all, send
 from tests.features.groups.test_repairs import repair
 from tests.fixtures.console import fail_records, slow_call
@@ -32,7 +32,7 @@ def test_a_reset_is_previewed_once_the_running_call_has_finished(broker, browser
 
 @pytest.mark.parametrize("concurrency", [1, 4])
 def test_a_pause_does_not_hide_a_handler_that_hangs(broker, browser, monkeypatch, concurrency):
-    monkeypatch.setattr(findings, "STALLED_AFTER_S", 1)
+    monkeypatch.setattr(diagnosis, "STALLED_AFTER_S", 1)
     send(broker, 1)
     settings = {"max_processing_ms": 1_000, "max_attempts": 1_000}
     with slow_call(broker.address, concurrency=concurrency, **settings):

@@ -86,7 +86,7 @@ def _state(group: GroupListing, described: GroupInfo | None) -> str:
 
 
 def _lag(group: GroupInfo | None) -> tuple[int | str, str]:
-    if group is None or any(row.lag < 0 for row in group.partitions):
+    if group is None or group.lag < 0 or any(row.lag < 0 for row in group.partitions):
         return _UNKNOWN, _UNKNOWN
     text = records_text(group.partitions, spec="")
     oldest = seconds_text(group.lag_seconds) if group.lag else "-"
