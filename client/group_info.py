@@ -100,6 +100,10 @@ class GroupMember(msgspec.Struct, frozen=True):
     """Whether it has slowed down because every call of its handler fails."""
     release: str = ""
     """The consumer's `release` setting."""
+    host: str = ""
+    """The name of its host, or a Kafka client's address. Empty if unknown."""
+    pid: int = 0
+    """Its process id, or 0 if that is unknown."""
 
 
 class GroupProgress(msgspec.Struct, frozen=True):
@@ -306,6 +310,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
                     row.idle_ms,
                     row.is_paused,
                     row.release,
+                    row.host,
+                    row.pid,
                 )
                 for row in found.members
             ),
@@ -494,9 +500,8 @@ def for_group(hint: str, group_id: str) -> str:
     The leader does not know which group is fetching. The matched text arrives over the wire, so it
     must not be reworded.
     """
-    hint = hint.replace(
-        "ringlog group resume GROUP", shell_command("ringlog group resume", group_id)
-    )
+    for command in ("ringlog group resume", "ringlog group inspect"):
+        hint = hint.replace(f"{command} GROUP", shell_command(command, group_id))
     return _RESET_OF_ANY_GROUP.sub(lambda found: _reset(group_id, found[1], found[2]), hint)
 
 

@@ -50,6 +50,7 @@ from ringlog.client.protocol.group_admin import (
 )
 from ringlog.client.protocol.groups import (
     CROWDED_HINT,
+    MOVING_HINT,
     NO_OFFSET,
     CommittedPartition,
     FetchCommittedRequest,
@@ -147,7 +148,8 @@ def describe(
             or _unstarted_health(group)
             or _joined(
                 _rate_health(group, heartbeats),
-                _crowded_health(group, heartbeats),
+                _delay_health(heartbeats, heartbeats.crowded, CROWDED_HINT),
+                _delay_health(heartbeats, heartbeats.moving, MOVING_HINT),
                 retry_health(group, context.log.now_ms()),
             )
         )
@@ -212,7 +214,9 @@ def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
     )
     if not reports:
         return None
-    return _first_report("stuck" if len(hanging) == len(members) else "waiting", group, reports)
+    return _first_report(
+        "stuck" if len(hanging) == len(members) else "waiting", heartbeats, reports
+    )
 
 
 def _unstarted_health(group: Group) -> Health | None:
@@ -223,10 +227,10 @@ def _unstarted_health(group: Group) -> Health | None:
     return Health("waiting", why, "start a consumer, or delete the group")
 
 
-def _crowded_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
-    """Name the partitions that a busy key holds up. Their members work, so the state is `ok`."""
-    reports = sorted((one, why, CROWDED_HINT) for one, why in heartbeats.crowded.items())
-    return _first_report("ok", group, reports) if reports else None
+def _delay_health(heartbeats: HeartbeatHandler, whys: dict[str, str], hint: str) -> Health | None:
+    """Name what a busy key or a slow call holds up. The members work, so the state is `ok`."""
+    reports = sorted((one, why, hint) for one, why in whys.items())
+    return _first_report("ok", heartbeats, reports) if reports else None
 
 
 def _rate_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
@@ -254,11 +258,15 @@ def _joined(*notes: Health | None) -> Health:
     return Health("ok", "; ".join(whys), "; ".join(hints))
 
 
-def _first_report(state: str, group: Group, reports: list[tuple[str, str, str]]) -> Health:
+def _first_report(
+    state: str, heartbeats: HeartbeatHandler, reports: list[tuple[str, str, str]]
+) -> Health:
     member_id, why, hint = reports[0]
-    client_id = group.membership.members[member_id].client_id
+    client_id = heartbeats.group.membership.members[member_id].client_id
+    host, pid = heartbeats.inspections.process_of(member_id)
+    process = f" on {host} (pid {pid})" if pid else ""
     others = f" (and {len(reports) - 1} more)" if len(reports) > 1 else ""
-    return Health(state, f"member {client_id} {member_id}{others}: {why}", hint)
+    return Health(state, f"member {client_id} {member_id}{process}{others}: {why}", hint)
 
 
 def _member(
@@ -271,6 +279,7 @@ def _member(
         PartitionSet(_name_of(context, heartbeats.group, topic_uuid), topic_uuid, numbers)
         for topic_uuid, numbers in owned.items()
     ]
+    host, pid = heartbeats.inspections.process_of(member_id)
     return MemberDescription(
         member_id,
         member.client_id,
@@ -280,6 +289,8 @@ def _member(
         heartbeats.idle_ms(member_id),
         is_paused=member_id in heartbeats.paused,
         release=heartbeats.releases.get(member_id) or "",
+        host=host,
+        pid=pid,
     )
 
 
@@ -320,7 +331,7 @@ def _partitions(
         if row.committed < 0 and group.is_added_later(name, key):
             row.committed = 0
         if row.unsettled:
-            row.retrying = sum(end - start for start, end, one in ledger.retries if one.attempt > 1)
+            row.retrying = ledger.failed_records
             row.parking = ledger.parking.record_count
             row.finished_ahead = ledger.settled.record_count
         if row.unsettled or context.ends.has_trouble:

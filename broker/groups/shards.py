@@ -53,6 +53,7 @@ from ringlog.client.protocol.groups import (
     SettleRequest,
     coordinator_partition,
 )
+from ringlog.client.protocol.inspection import InspectGroupRequest
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.protocol.rates import PermitRequest
 from ringlog.storage.types import TopicPartition
@@ -94,6 +95,9 @@ class Coordinator(Protocol):
     def describe(self, request: DescribeGroupRequest, reply: Reply) -> None:
         """Describe one group."""
 
+    def inspect(self, request: InspectGroupRequest, reply: Reply) -> None:
+        """List a group's running calls and failed records."""
+
     def alter(self, request: AlterGroupRequest, reply: Reply) -> None:
         """Change a group's settings."""
 
@@ -127,6 +131,7 @@ _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] =
     ApiKey.COMMIT_OFFSETS: lambda coordinator: coordinator.commit_offsets,
     ApiKey.FETCH_COMMITTED: lambda coordinator: coordinator.fetch_committed,
     ApiKey.DESCRIBE_GROUP: lambda coordinator: coordinator.describe,
+    ApiKey.INSPECT_GROUP: lambda coordinator: coordinator.inspect,
     ApiKey.ALTER_GROUP: lambda coordinator: coordinator.alter,
     ApiKey.RESET_GROUP: lambda coordinator: coordinator.reset,
     ApiKey.PAUSE_GROUP: lambda coordinator: coordinator.pause,
@@ -138,6 +143,7 @@ _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] =
 _FOR_ANY_ID = (
     FetchCommittedRequest,
     DescribeGroupRequest,
+    InspectGroupRequest,
     AlterGroupRequest,
     ResetGroupRequest,
     PauseGroupRequest,

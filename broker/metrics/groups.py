@@ -251,7 +251,7 @@ def _group_progress(
         for number in range(topics[name].partitions):
             key = (topics[name].topic_uuid, number)
             ledger = group.ledger(key)
-            retrying = sum(end - start for start, end, one in ledger.retries if one.attempt > 1)
+            retrying = ledger.failed_records
             add("group_retrying_records", labels, retrying)
             add("group_lost_records_total", labels, ledger.lost)
             add("dead_letters_total", labels, ledger.parked)

@@ -37,6 +37,7 @@ from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
+from ringlog.client.protocol.inspection import InspectGroupRequest, InspectGroupResponse
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_name_for_broker
 from ringlog.client.protocol.rates import PermitRequest
 from ringlog.client.protocol.record_counts import (
@@ -212,6 +213,16 @@ def _visible_group(response: ga.DescribeGroupResponse, sees: Sees, _user: str) -
     return replace(response, members=members, partitions=rows, why=_visible_why(response, sees))
 
 
+def _visible_records(response: InspectGroupResponse, sees: Sees, _user: str) -> m.Message:
+    """An error can quote its record, so it needs the right to read the topic."""
+    records = [
+        record if sees(TOPIC, record.topic, READ) else replace(record, error="")
+        for record in response.records
+        if sees(TOPIC, record.topic)
+    ]
+    return replace(response, records=records)
+
+
 _PAUSE_WITHOUT_TEXT = re.compile(
     r"member .*?: [^:]*(: (\w+\.)*[A-Z]\w*(Error|Exception|Timeout)\b)?", re.DOTALL
 )
@@ -303,6 +314,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     g.FetchCommittedRequest: Permission([group(DESCRIBE)], visible=_visible_offsets),
     ga.ListGroupsRequest: Permission(visible=_visible_groups),
     ga.DescribeGroupRequest: Permission([group(DESCRIBE)], visible=_visible_group),
+    InspectGroupRequest: Permission([group(DESCRIBE)], visible=_visible_records),
     ga.AlterGroupRequest: Permission(
         [group(ALTER), _dead_letter_topic], changes=True, lesser=_new_group
     ),

@@ -161,6 +161,7 @@ class AsyncAdmin(NotCopyable):
 
     list_groups = _async_method(Admin.list_groups)
     describe_group = _async_method(Admin.describe_group)
+    inspect_group = _async_method(Admin.inspect_group)
     # mypy objects that `**settings` could contain "self", but it still infers the right type.
     alter_group = _async_method(Admin.alter_group)  # type: ignore[arg-type]  # see above
     pause_group = _async_method(Admin.pause_group)

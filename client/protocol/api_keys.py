@@ -81,3 +81,4 @@ class ApiKey(enum.IntEnum):
     PAUSE_GROUP = 78
     CHECK_ALTERATION = 79
     PERMIT = 80
+    INSPECT_GROUP = 81

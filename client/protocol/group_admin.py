@@ -71,6 +71,8 @@ class MemberDescription(Message):
     """Whether it waits because all its calls fail."""
     release: str = ""
     """As in its last heartbeat."""
+    host: str = ""
+    pid: Int64 = 0
 
 
 class GroupPartition(Message):

@@ -17,6 +17,7 @@ flight, so that a crash can be blamed on it (see "Isolation" in docs/reference/g
 import zlib
 
 from ringlog.client.errors import ErrorInfo, InvalidGroup
+from ringlog.client.protocol.inspection import MemberReport
 from ringlog.client.protocol.struct import Int64, Message
 
 GROUPS_TOPIC = "__groups"
@@ -229,6 +230,13 @@ class GroupHeartbeatRequest(Message):
     """Names the application's version. None comes from a client that knows no rate."""
     postpones: bool = False
     """Whether the member still starts calls in a `moving` partition. Its time then begins anew."""
+    host: str = ""
+    pid: Int64 = 0
+    """The member's process id. 0 comes from a client that cannot answer an inspection."""
+    report: MemberReport | None = None
+    """The answer to the last `GroupHeartbeatResponse.inspection`."""
+    moving: str = ""
+    """Names the call for which a revoked partition waits, while there is one."""
 
 
 class GroupHeartbeatResponse(Message):
@@ -255,12 +263,16 @@ class GroupHeartbeatResponse(Message):
 
     It may go on with their records for as long as its earlier calls keep it from releasing them.
     """
+    inspection: tuple[Int64, Int64] | None = None
+    """Asks for a report of the member's calls, with the inspection's number and its limit."""
 
 
 CROWDED_HINT = (
     "other partitions continue, and this ends as the waiting records are processed; if it lasts, "
     "speed up the handler, or spread the records over more keys and partitions"
 )
+
+MOVING_HINT = "ringlog group inspect GROUP shows that call"
 
 RETRY_HINT = "they are delivered again by themselves; the consumers' logs say why they failed"
 

@@ -130,7 +130,7 @@ def _stall(group: GroupInfo, row: GroupProgress) -> Finding | None:
         hint = "fix the handler or what it depends on, or reset the group past the record"
     elif row.retrying:
         reason = f"{where} is unfinished, with {plural(row.retrying, 'failed record')} to retry"
-        hint = "fix the handler or what it depends on; the consumer's log has the error"
+        hint = f"fix the handler or what it depends on; {_inspect_command(group)} shows the error"
     else:
         owners = (one.client_id for one in group.members if one.member_id == row.owner)
         by = f" by {client_id!r}" if (client_id := next(owners, "")) else ""
@@ -138,6 +138,10 @@ def _stall(group: GroupInfo, row: GroupProgress) -> Finding | None:
     return _finding(group, "is stalled", reason, hint, "stalled")
 
 
+def _inspect_command(group: GroupInfo) -> str:
+    return shell_command("ringlog group inspect", group.group_id)
+
+
 def _inspect_hint(group: GroupInfo) -> str:
-    del group
-    return "a handler may be slow, hang or omit its ack; check the consumer, and restart what hangs"
+    inspect = _inspect_command(group)
+    return f"a handler may be slow, hang or omit its ack; {inspect} shows its call and its process"

@@ -29,8 +29,15 @@ def detail(visit: Visit) -> Response:
         group = GroupRow(info, 0, *diagnose(info))
     rows = sorted(group.info.partitions, key=lambda row: (not row.trouble, row.lag == 0))
     members = visit.page(group.info.members, "members")
+    try:
+        inspection, inspection_error = visit.admin.inspect_group(name), None
+    except RinglogError as error:  # the rest of the page is still worth showing
+        inspection, inspection_error = None, error
     return visit.render(
         "group",
+        inspection=inspection,
+        inspection_error=inspection_error,
+        processes={one.member_id: one for one in inspection.members} if inspection else {},
         group=group,
         page=visit.page(rows),
         members=members,

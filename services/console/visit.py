@@ -18,7 +18,14 @@ from starlette.responses import HTMLResponse
 from ringlog import __version__
 from ringlog.client import InvalidArgument, RinglogError
 from ringlog.registry.access import SUPERUSERS
-from ringlog.services.console import diagnosis, findings, lag_text, overview, payloads
+from ringlog.services.console import (
+    diagnosis,
+    findings,
+    inspection_text,
+    lag_text,
+    overview,
+    payloads,
+)
 from ringlog.services.console.clients import Clients
 from ringlog.services.console.rights import Rights
 from ringlog.storage.shell import shell_command
@@ -222,6 +229,11 @@ TEMPLATES.filters.update(
     broker_state=overview.broker_state,
     catch_up=lag_text.catch_up_text,
     has_readable_lag=diagnosis.has_readable_lag,
+    key_text=inspection_text.key_text,
+    next_try=inspection_text.next_try_text,
+    process=inspection_text.process_text,
+    state_text=inspection_text.state_text,
+    totals=inspection_text.totals_text,
     lag=lag_text.records_text,
     seconds=lag_text.seconds_text,
     for_named_cluster=for_named_cluster,

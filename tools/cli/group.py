@@ -20,10 +20,13 @@ from ringlog.client.group_info import GroupInfo, GroupProgress, ResetPreview
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of, unambiguous_time
 from ringlog.services.console.diagnosis import diagnose, has_failing_calls
+from ringlog.services.console.inspection_text import process_text
 from ringlog.services.console.lag_text import catch_up_text, records_text, seconds_text
 from ringlog.storage.suggestions import for_named_cluster
+from ringlog.tools.cli import group_inspect
 from ringlog.tools.cli.confirmation import confirm, must_confirm, yes_option
 from ringlog.tools.cli.dry_runs import DryRun, print_dry_run
+from ringlog.tools.cli.group_inspect import MEMBER_ID_CHARS
 from ringlog.tools.cli.options import (
     Amount,
     FiniteRange,
@@ -63,13 +66,13 @@ _OPTIONAL_COLUMNS = (
 _IN_TERMINAL = {"parking": "dead-lettering", "parked": "dead-lettered"}
 """A pipe keeps the names of the fields, because scripts read it."""
 
-_MEMBER_ID_CHARS = 8
-"""Number of leading characters of a member ID that are shown."""
-
 
 @click.group(name="group")
 def command() -> None:
     """Manage consumer groups and their offsets."""
+
+
+command.add_command(group_inspect.command)
 
 
 @command.command(name="list")
@@ -159,14 +162,22 @@ def describe(
         without = "shared" if found.settings.get("group_mode") == "shared" else "none"
         has_release = any(row.release for row in found.members)
         print_table(
-            ("member", "client", "partitions", "last heartbeat", *["release"] * has_release),
+            (
+                "member",
+                "client",
+                "partitions",
+                "last heartbeat",
+                *["release"] * has_release,
+                "process",
+            ),
             [
                 (
-                    row.member_id[:_MEMBER_ID_CHARS],
+                    row.member_id[:MEMBER_ID_CHARS],
                     row.client_id,
                     " ".join(map(str, row.partitions)) or without,
                     f"{row.idle_ms / 1000:.1f} s ago",
                     *[row.release or "-"] * has_release,
+                    process_text(row),
                 )
                 for row in found.members
             ],
@@ -456,7 +467,7 @@ def _row(row: GroupProgress) -> list[object]:
     known = [row.committed, row.high_watermark, row.lag]
     return [
         f"{row.topic}-{row.partition}",
-        row.owner[:_MEMBER_ID_CHARS] or "-",
+        row.owner[:MEMBER_ID_CHARS] or "-",
         *("?" if number < 0 else number for number in known),
     ]
 

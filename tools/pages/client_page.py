@@ -24,6 +24,7 @@ from ringlog.client import (
     record,
     topic_info,
 )
+from ringlog.client.admin import inspection
 from ringlog.client.admin import sync as admin
 from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.transactions import TransactionInfo
@@ -62,6 +63,9 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         group_info.GroupMember,
         group_info.GroupProgress,
         group_info.GroupPause,
+        inspection.GroupInspection,
+        inspection.OpenRecord,
+        inspection.MemberProcess,
         group_info.ResetPreview,
         group_info.ResetMove,
         TransactionInfo,

@@ -41,6 +41,7 @@ _EXPLAINED_AT = {
     "ringlog cluster status": "../operations/monitoring.md#check-the-cluster-from-a-shell",
     "ringlog cluster zookeeper-password": "../operations/zookeeper.md#changing-the-password",
     "ringlog console": "console.md#access",
+    "ringlog group inspect": "groups.md#inspecting-a-group",
     "ringlog import kafka": "../guides/moving-from-kafka.md",
     "ringlog keys init": "../operations/access-control.md#enable-authentication",
     "ringlog keys rotate": "access-control.md#replacing-keys",

@@ -310,6 +310,12 @@ class Ledger:
         return len(self.settled) + len(self.retries) + len(self.parking)
 
     @property
+    def failed_records(self) -> int:
+        """The number of failed records that will be retried, with or without a used attempt."""
+        retries = self.retries
+        return sum(end - start for start, end, one in retries if one.attempt > 1 or one.is_waiting)
+
+    @property
     def waiting_ranges(self) -> int:
         """The number of separate ranges of unfinished records that the ledger knows of.
 

@@ -165,6 +165,10 @@ class Member:
     postpones = False
     """Whether the revocation of any of them is postponed. Sent with each heartbeat."""
     application_release = ""
+    host = ""
+    pid = 0
+    _question: tuple[int, int] | None = None
+    """The inspection that the next heartbeat must answer."""
     priority: tuple[str, ...] = ()
     """The topics whose records go first."""
     handlers = 1
@@ -339,16 +343,36 @@ class Member:
 
     def release(self, keys: Iterable[Key]) -> None:
         """Give up ownership of these partitions so that the coordinator can reassign them."""
+        released = []
         for key in keys:
             self._revoking.discard(key)
-            if self._owned.pop(key, None) is not None:
+            if (owned := self._owned.pop(key, None)) is not None:
                 self._has_changes = True
+                released.append(f"{owned.topic}-{key.partition}")
+        self._log_change("has released", released)
+
+    def _log_change(self, verb: str, partitions: list[str]) -> None:
+        if partitions:
+            names = ", ".join(partitions)
+            log.info("group %s: member %s %s %s", self.group_id, self.member_id, verb, names)
 
     def forget(self, why: str) -> None:
         """Drop all partitions and rejoin, because the coordinator no longer knows this member."""
         if self.state is MemberState.IN:
+            log.info(
+                "group %s: member %s has lost its partitions: %s",
+                self.group_id,
+                self.member_id,
+                why,
+            )
             self._events.append(AllLost(why))
             self._start_joining()
+
+    def take_question(self) -> tuple[int, int] | None:
+        """Return the number and the limit of the inspection to answer now, if there is one."""
+        question = self._question
+        self._question = None
+        return question
 
     def take_events(self) -> list[Event]:
         """Remove and return the events since the last call, oldest first."""
@@ -385,6 +409,11 @@ class Member:
     def is_gone(self) -> bool:
         """Whether the member has left the group or is leaving it."""
         return self.state in {MemberState.OUT, MemberState.LEAVING}
+
+    @property
+    def is_revoking(self) -> bool:
+        """Whether a partition has to move to another member. In a pause, none does."""
+        return bool(self._revoking) and not self.group_pause
 
     @property
     def has_empty_assignment(self) -> bool:
@@ -462,8 +491,12 @@ class Member:
             return
         if topics is not None:
             self._note_accepted(topics)
+        self._question = answer.inspection or self._question
+        self._has_changes |= answer.inspection is not None  # another heartbeat may be waiting
         if answer.member_epoch < self.epoch:
             return
+        if self.state is MemberState.JOINING:
+            log.info("group %s: joined as member %s", self.group_id, self.member_id)
         self.state = MemberState.IN
         self.epoch = answer.member_epoch
         self.confirmed_ms = max(sent_ms, self.confirmed_ms or 0)
@@ -523,6 +556,7 @@ class Member:
         for key in sorted(self._owned.keys() - named.keys() - self._revoking):
             self._revoking.add(key)
             self._events.append(Revoked(key))
+        granted = []
         for key, grant in named.items():
             owned = self._owned.get(key)
             if owned is not None and (grant.ledger is None or grant.epoch <= owned.epoch):
@@ -536,6 +570,8 @@ class Member:
             self._owned[key] = _Owned(grant.topic, grant.epoch)
             self._events.append(Granted(grant))
             self._has_changes = True
+            granted.append(f"{grant.topic}-{grant.partition}")
+        self._log_change("was assigned", granted)
 
     def _on_error(
         self, number: int, topics: tuple[str, ...] | None, error: RinglogError, now_ms: int
@@ -613,6 +649,8 @@ class Member:
             calls=self._calls,
             release=self.application_release,
             postpones=self.postpones,
+            host=self.host,
+            pid=self.pid,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:

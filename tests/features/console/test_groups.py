@@ -1,12 +1,15 @@
 """Tests of the console's pages for groups and dead letters."""
 
+import os
+import platform
+
 import pytest
 
 from ringlog.client import BatchProducer, Consumer, TooManyDeadLetters
 from ringlog.services.console import dead_letters
 from tests.fixtures import deleted_records, gaps
 from tests.fixtures.clients import fill, make_topic
-from tests.fixtures.console import MARKUP, console_for, fail_records
+from tests.fixtures.console import MARKUP, console_for, fail_records, slow_call
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
 
@@ -282,3 +285,13 @@ def test_a_time_before_deleted_records_is_shown_as_incomplete(broker, browser, a
     preview = browser.open("/groups/billing/reset", topic="t", to="time", time=early, incomplete=1)
     assert "2 records again" in preview.text
     assert "the range is incomplete" in browser.open("/topics/t", start="time", time=early).text
+
+
+def test_a_group_shows_its_calls_and_links_to_their_records(broker, browser):
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", b"x", key=b"<b>anna</b>", partition=0)
+    with slow_call(broker.address):
+        page = browser.wait_for("/groups/billing", "1 running, 0 waiting, 0 retrying")
+    assert "&lt;b&gt;anna&lt;/b&gt;" in page.html
+    assert page.text.count(f"{platform.node()} pid {os.getpid()}") == 2
+    assert page.follow("orders-0 at 0").url.path == "/topics/orders/records/0/0"

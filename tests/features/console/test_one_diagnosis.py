@@ -36,6 +36,14 @@ def running(address, handler, concurrency=1, **settings):
 
 
 @contextmanager
+def ending(event):
+    try:
+        yield
+    finally:
+        event.set()
+
+
+@contextmanager
 def outage(address, admin):
     send(address, 20)
     with (
@@ -56,9 +64,8 @@ def low_rate(address, admin):
 def busy_key(address, admin):
     send(address, 30_000, key=b"tenant")
     stop = threading.Event()
-    with running(address, lambda record: stop.wait(0.05) and None, concurrency=4):
+    with running(address, lambda record: stop.wait(0.05) and None, concurrency=4), ending(stop):
         yield
-        stop.set()
 
 
 @contextmanager
@@ -109,7 +116,12 @@ def pausing(address, admin):
 @contextmanager
 def hung_call(address, admin):
     send(address, 1)
-    with slow_call(address, max_processing_ms=1_000, max_attempts=1_000):
+    stop = threading.Event()
+    settings = {"max_processing_ms": 1_000, "max_attempts": 1_000}
+    with (
+        running(address, print, value_deserializer=lambda _: stop.wait(), **settings),
+        ending(stop),
+    ):
         yield
 
 
@@ -139,6 +151,24 @@ def delayed_retry(address, admin):
         yield
 
 
+@contextmanager
+def slow_move(address, admin):
+    for partition in (0, 1):
+        send(address, 1, partition=partition)
+    started = threading.Semaphore(0)
+    stop = threading.Event()
+
+    def handle(record):
+        started.release()
+        stop.wait()
+
+    with running(address, handle, concurrency=3):
+        assert started.acquire(timeout=60)
+        assert started.acquire(timeout=60)
+        with running(address, handle), ending(stop):
+            yield
+
+
 REASONS = {
     outage: "Connection refused",
     low_rate: "the rate of 1/min limits the group",
@@ -153,6 +183,7 @@ REASONS = {
     missing_ack: "has not been acknowledged",
     blocked: "retry_order=block holds back",
     delayed_retry: "retry",
+    slow_move: "moves to another member when the call at offset 0 has ended",
 }
 
 

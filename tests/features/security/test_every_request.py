@@ -21,6 +21,7 @@ from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest, HistoryLoss
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
+from ringlog.client.protocol.inspection import InspectGroupRequest
 from ringlog.client.protocol.rates import PermitRequest
 from ringlog.client.protocol.record_counts import CountedPartition, CountRecordsRequest
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
@@ -101,6 +102,7 @@ CASES = [
     Case(g.FetchCommittedRequest("g"), "group:g:describe"),
     Case(ga.ListGroupsRequest(0)),
     Case(ga.DescribeGroupRequest("g"), "group:g:describe"),
+    Case(InspectGroupRequest("g", 1, 0), "group:g:describe"),
     Case(ga.AlterGroupRequest("g", g.GroupSettings(max_attempts=2)), "group:g:alter"),
     Case(
         ga.ResetGroupRequest("g", "t", b"", [ga.ResetPartition(0, 0)], force=True),

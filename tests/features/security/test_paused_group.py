@@ -15,12 +15,16 @@ def test_others_see_only_the_class_of_the_exception(tmp_path):
         with broker.admin(key) as admin:
             return admin.describe_group("payroll").why
 
+    def failed_records(key):
+        with broker.admin(key) as admin:
+            return [one for one in admin.inspect_group("payroll").records if one.state == "waiting"]
+
     with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
         admin.create_topic("wages")
         login = {"bootstrap_servers": broker.address, "credentials": broker.admin_key}
         with BatchProducer(**login) as producer:
-            for _ in range(30):
-                producer.send("wages", b"anna earns 4711")
+            for number in range(30):
+                producer.send("wages", b"anna earns 4711", key=b"anna-%d" % number)
         reader = broker.add_user("reader", "read", topic="wages", group="payroll")
         watcher = broker.add_user("watcher", "describe", topic="wages", group="payroll")
         outsider = broker.add_user("outsider", "read", group="payroll")
@@ -32,6 +36,13 @@ def test_others_see_only_the_class_of_the_exception(tmp_path):
                 for key in (watcher, outsider):
                     text = until(lambda key=key: "slowed down" in (found := why(key)) and found)
                     assert text.endswith(": ConnectionRefusedError")
+                seen, *_ = until(lambda: failed_records(reader))
+                assert (seen.key[:4], "anna earns" in seen.error) == (b"anna", True)
+                hidden = until(lambda: failed_records(watcher))
+                assert {(one.key, one.is_key_read, one.error) for one in hidden} == {
+                    (None, False, "")
+                }
+                assert failed_records(outsider) == []
             finally:
                 worker.close()
                 thread.join()
