@@ -46,8 +46,16 @@ class ConsumerMetrics(msgspec.Struct, frozen=True):
     records_acked: int = 0
     """The total number of acks that the coordinator has stored."""
     records_nacked: int = 0
-    """The total number of failed attempts, including ack timeouts."""
+    """The total number of failed deliveries, including ack timeouts and waits in an outage."""
     records_rejected: int = 0
     """The total number of stored rejections."""
     buffer_used_bytes: int = 0
     """The size of the fetched batches that are not fully delivered yet."""
+    failed_calls: dict[str, int] = {}
+    """The total number of failures, by the kind of their error.
+
+    The kinds are `outage`, `rate_limit`, `bad_data`, `invalid_request`, `retry_later`, `rejected`
+    and `other`.
+    """
+    running_calls: int = 0
+    """The number of calls that `run` or `run_batches` has running."""

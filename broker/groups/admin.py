@@ -149,7 +149,7 @@ def describe(
             or _joined(
                 _rate_health(group, heartbeats),
                 _delay_health(heartbeats, heartbeats.crowded, CROWDED_HINT),
-                _delay_health(heartbeats, heartbeats.moving, MOVING_HINT),
+                _delay_health(heartbeats, heartbeats.move_delays, MOVING_HINT),
                 retry_health(group, context.log.now_ms()),
             )
         )

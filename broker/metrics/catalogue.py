@@ -103,6 +103,7 @@ METRICS = {
     "group_unacked_records": Definition("The same as `group_lag_records`.", _GROUP_TOPIC),
     "group_unknown_partitions": Definition("Partitions whose lag is unknown.", _GROUP_TOPIC),
     "group_retrying_records": Definition("Failed records that will be retried.", _GROUP_TOPIC),
+    "group_waiting_records": Definition("Those that wait, as in an outage.", _GROUP_TOPIC),
     "group_lost_records_total": Definition(
         "Records that were deleted before the group finished them.", _GROUP_TOPIC
     ),

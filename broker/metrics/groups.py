@@ -251,8 +251,8 @@ def _group_progress(
         for number in range(topics[name].partitions):
             key = (topics[name].topic_uuid, number)
             ledger = group.ledger(key)
-            retrying = ledger.failed_records
-            add("group_retrying_records", labels, retrying)
+            add("group_retrying_records", labels, ledger.failed_records)
+            add("group_waiting_records", labels, ledger.waiting_records)
             add("group_lost_records_total", labels, ledger.lost)
             add("dead_letters_total", labels, ledger.parked)
             is_unread = ledger.has_offset and name not in subscribed

@@ -1,4 +1,4 @@
-"""The formats of the broker's log: plain text, or one JSON object per line."""
+"""The formats of a broker's or a worker's log: plain text, or one JSON object per line."""
 
 import datetime
 import json
@@ -10,25 +10,30 @@ TEXT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 class JsonFormatter(logging.Formatter):
     """Formats a record as one line of ASCII JSON, whatever its message contains."""
 
-    def __init__(self, broker_id: int) -> None:
+    def __init__(self, **process: int) -> None:
+        """`process` has the fields that identify the process, such as `broker_id`."""
         super().__init__()
-        self._broker_id = broker_id
+        self._process = process
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return `time`, `level`, `logger`, `broker_id`, `message`, `exception` and `audit`."""
+        """Return the fields as a line."""
+        return json.dumps(self.fields(record))
+
+    def fields(self, record: logging.LogRecord) -> dict[str, object]:
+        """Return `time`, `level`, `logger`, the process, `message`, `exception` and `audit`."""
         time = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
-        fields = {
+        fields: dict[str, object] = {
             "time": time.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
             "level": record.levelname.lower(),
             "logger": record.name,
-            "broker_id": self._broker_id,
+            **self._process,
             "message": record.getMessage(),
         }
         if audit := getattr(record, "audit", None):
             fields |= {"message": audit["event"], "audit": audit}
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
-        return json.dumps(fields)
+        return fields
 
     def line(self, level: int, text: str) -> str:
         """Format a message that the broker prints whatever the log level is."""

@@ -51,4 +51,6 @@ def current_metrics(parts: ConsumerParts, positions: Positions) -> ConsumerMetri
         for one, state in ({} if core and core.is_shared else parts.fetcher.states).items()
         if NO_OFFSET not in {state.position, state.high_watermark}
     }
-    return ConsumerMetrics(lag, **counts)
+    counts["running_calls"] = core.backlog.prefetched.running if core else 0
+    failed_calls = dict(core.failures.failed_calls) if core else {}
+    return ConsumerMetrics(lag, failed_calls=failed_calls, **counts)

@@ -1,7 +1,7 @@
 """What a member tells its coordinator about its calls. The caller holds the consumer's lock."""
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator
 from operator import attrgetter
 
 from ringlog.client.fetch.prefetch import RunningRecord
@@ -70,16 +70,13 @@ def unanswered_deliveries(
                 )
 
 
-def why_partitions_stay(
-    partitions: Mapping[TopicPartition, AssignedPartition], calls: Iterable[RunningRecord]
-) -> str:
-    """Name the oldest call for which a revoked partition waits, or return an empty string."""
+def move_delay(moving: Collection[TopicPartition], calls: Iterable[RunningRecord]) -> str:
+    """Name the oldest call for which a moving partition waits, or return an empty string."""
     for call in sorted(calls, key=attrgetter("since_ms")):
         for record in call.records:
-            assigned = partitions.get(TopicPartition(record.topic, record.partition))
-            if assigned is not None and assigned.is_revoked:
+            if (partition := TopicPartition(record.topic, record.partition)) in moving:
                 return (
-                    f"{assigned.partition} moves to another member when the call at offset "
+                    f"{partition} moves to another member when the call at offset "
                     f"{record.offset} has ended"
                 )
     return ""

@@ -235,8 +235,8 @@ class GroupHeartbeatRequest(Message):
     """The member's process id. 0 comes from a client that cannot answer an inspection."""
     report: MemberReport | None = None
     """The answer to the last `GroupHeartbeatResponse.inspection`."""
-    moving: str = ""
-    """Names the call for which a revoked partition waits, while there is one."""
+    move_delay: str = ""
+    """Names the call for which a `moving` partition waits, while there is one."""
 
 
 class GroupHeartbeatResponse(Message):

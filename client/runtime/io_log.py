@@ -25,6 +25,8 @@ EXIT_S = 1.0
 """How long to wait at exit for the queued log records to be written."""
 
 log = contain_errors(logging.getLogger("ringlog.client"))
+events_log = contain_errors(logging.getLogger("ringlog.client.group"))
+"""Has a member's joins and partitions, so that a program can turn on only these."""
 
 _is_io_thread = contextvars.ContextVar("is_io_thread", default=False)
 """Unlike a `threading.local` from before gevent's patching, this is separate for each greenlet."""
@@ -64,7 +66,7 @@ class _Writer:
             line.set()
             return
         try:
-            log.callHandlers(line)
+            logging.getLogger(line.name).callHandlers(line)
         except Exception:  # noqa: BLE001 report the failure and keep the writer running
             sys.excepthook(*sys.exc_info())
 
@@ -116,5 +118,6 @@ def _after_fork_in_child() -> None:
 
 
 log.addFilter(_queue_if_io_thread)
+events_log.addFilter(_queue_if_io_thread)
 forks.in_child(_after_fork_in_child)
 atexit.register(flush)

@@ -120,7 +120,7 @@ def _active_partitions(group: GroupInfo) -> list[GroupProgress]:
 
 
 def _stall(group: GroupInfo, row: GroupProgress) -> Finding | None:
-    is_blocked = row.retrying > 0 and group.settings["retry_order"] == "block"
+    is_blocked = row.retrying > 0 and group.settings.get("retry_order") == "block"
     if row.stalled_seconds < (BLOCKED_AFTER_S if is_blocked else STALLED_AFTER_S):
         return None
     where = f"offset {max(row.committed, row.log_start)} of {row.topic}-{row.partition}"

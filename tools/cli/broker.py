@@ -192,7 +192,8 @@ def command(
 def _wait_for_addresses(config: BrokerConfig) -> None:
     def report(text: str) -> None:
         is_json = config.log_format == "json"
-        say(JsonFormatter(config.broker_id).line(logging.WARNING, text) if is_json else text)
+        formatter = JsonFormatter(broker_id=config.broker_id)
+        say(formatter.line(logging.WARNING, text) if is_json else text)
 
     endpoints = (
         config.listen_endpoint,

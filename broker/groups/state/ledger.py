@@ -316,6 +316,11 @@ class Ledger:
         return sum(end - start for start, end, one in retries if one.attempt > 1 or one.is_waiting)
 
     @property
+    def waiting_records(self) -> int:
+        """The number of those that have used no attempt."""
+        return sum(end - start for start, end, one in self.retries if one.is_waiting)
+
+    @property
     def waiting_ranges(self) -> int:
         """The number of separate ranges of unfinished records that the ledger knows of.
 

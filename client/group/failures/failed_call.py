@@ -16,6 +16,17 @@ GROUP_BACKOFF = -1
 DEFAULT_BACKOFF_MS = 500
 DEFAULT_BACKOFF_MAX_MS = 30_000
 
+_KIND_NAMES = {
+    Cause.OUTAGE: "outage",
+    Cause.UNREACHABLE: "outage",
+    Cause.BAD_DATA: "bad_data",
+    Cause.INVALID_REQUEST: "invalid_request",
+    Cause.POSTPONED: "retry_later",
+    Cause.REJECTED: "rejected",
+    Cause.UNKNOWN: "other",
+}
+ERROR_KINDS = sorted({"rate_limit", *_KIND_NAMES.values()})
+
 
 class Source(enum.Enum):
     """What reported a failure."""
@@ -54,6 +65,11 @@ class FailedCall(NamedTuple):
     """How many records of the key in a row have used all their attempts, while this one waited."""
     age_ms: int = 0
     """For how long the consumer has known of the record's offset."""
+
+    @property
+    def error_kind(self) -> str:
+        """The kind of its error, as metrics name it."""
+        return "rate_limit" if self.response.is_rate_limit else _KIND_NAMES[self.cause]
 
     @property
     def is_rejection(self) -> bool:

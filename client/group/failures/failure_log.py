@@ -21,6 +21,9 @@ from ringlog.client.runtime.log_throttle import LogThrottle
 
 log = logging.getLogger("ringlog.client")
 
+RECORD_ATTRIBUTE = "ringlog_record"
+"""The attribute of a `logging.LogRecord` that has the result of `record_fields`."""
+
 WINDOW_MS = 60_000
 ENTRIES_PER_KIND = 5
 """In one window, so many dead letters of a topic and an exception class get an entry each."""
@@ -33,6 +36,8 @@ class Entry(NamedTuple):
     text: str
     arguments: tuple[object, ...]
     error: BaseException | None = None
+    about: dict[str, object] | None = None
+    """The result of `record_fields`."""
 
 
 class FailureLog:
@@ -75,13 +80,14 @@ class FailureLog:
             return
         others = f" (and {times - 1} more times since the last entry)" if times > 1 else ""
         arguments = (*_place(record), record.attempt, others)
+        about = record_fields(record)
         if call.source in {Source.HANDLER, Source.BATCH, Source.BAD_RECORDS} and not is_meant:
             text = "%s-%d: the handler raised an exception at offset %d, attempt %d%s"
-            self._entries.append(Entry(logging.WARNING, text, arguments, call.error))
+            self._entries.append(Entry(logging.WARNING, text, arguments, call.error, about))
             return
         text = "%s-%d: the record failed at offset %d, attempt %d%s: %s"
         level, error = (logging.INFO, None) if is_meant else (logging.WARNING, call.error)
-        self._entries.append(Entry(level, text, (*arguments, _reason(call)), error))
+        self._entries.append(Entry(level, text, (*arguments, _reason(call)), error, about))
 
     def _note_dead_letter(self, call: FailedCall, settings: GroupSettings) -> None:
         record = call.records[0]
@@ -104,7 +110,7 @@ class FailureLog:
             text = f"%s-%d: offset %d {fate}, because its last attempt failed (attempt %d): %s"
             arguments = (*_place(record), record.attempt, _reason(call))
             entry = Entry(logging.ERROR, text, arguments, call.error)
-        self._entries.append(entry)
+        self._entries.append(entry._replace(about=record_fields(record)))
 
     def note_stall(self, why: str, now_ms: int) -> None:
         """Note that the consumer has slowed down."""
@@ -143,7 +149,18 @@ class FailureLog:
 def write(entries: Iterable[Entry]) -> None:
     """Pass entries to the logger."""
     for entry in entries:
-        log.log(entry.level, entry.text, *entry.arguments, exc_info=entry.error)
+        extra = {RECORD_ATTRIBUTE: entry.about} if entry.about else None
+        log.log(entry.level, entry.text, *entry.arguments, exc_info=entry.error, extra=extra)
+
+
+def record_fields(record: Record) -> dict[str, object]:
+    """Return what a structured log says of a record."""
+    return {
+        "topic": record.topic,
+        "partition": record.partition,
+        "offset": record.offset,
+        "attempt": record.attempt,
+    }
 
 
 def _place(record: Record) -> tuple[str, int, int]:

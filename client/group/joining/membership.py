@@ -48,6 +48,7 @@ from ringlog.client.protocol.groups import (
 )
 from ringlog.client.protocol.rates import normal_rate
 from ringlog.client.runtime.backoff import Backoff
+from ringlog.client.runtime.io_log import events_log
 from ringlog.storage.shell import shell_command
 
 log = logging.getLogger("ringlog.client")
@@ -354,12 +355,12 @@ class Member:
     def _log_change(self, verb: str, partitions: list[str]) -> None:
         if partitions:
             names = ", ".join(partitions)
-            log.info("group %s: member %s %s %s", self.group_id, self.member_id, verb, names)
+            events_log.info("group %s: member %s %s %s", self.group_id, self.member_id, verb, names)
 
     def forget(self, why: str) -> None:
         """Drop all partitions and rejoin, because the coordinator no longer knows this member."""
         if self.state is MemberState.IN:
-            log.info(
+            events_log.info(
                 "group %s: member %s has lost its partitions: %s",
                 self.group_id,
                 self.member_id,
@@ -409,11 +410,6 @@ class Member:
     def is_gone(self) -> bool:
         """Whether the member has left the group or is leaving it."""
         return self.state in {MemberState.OUT, MemberState.LEAVING}
-
-    @property
-    def is_revoking(self) -> bool:
-        """Whether a partition has to move to another member. In a pause, none does."""
-        return bool(self._revoking) and not self.group_pause
 
     @property
     def has_empty_assignment(self) -> bool:
@@ -496,7 +492,7 @@ class Member:
         if answer.member_epoch < self.epoch:
             return
         if self.state is MemberState.JOINING:
-            log.info("group %s: joined as member %s", self.group_id, self.member_id)
+            events_log.info("group %s: joined as member %s", self.group_id, self.member_id)
         self.state = MemberState.IN
         self.epoch = answer.member_epoch
         self.confirmed_ms = max(sent_ms, self.confirmed_ms or 0)
@@ -674,6 +670,7 @@ class Member:
         self._has_changes = self._sends_topics = True
 
     def _finish_leaving(self) -> None:
+        events_log.info("group %s: member %s has left", self.group_id, self.member_id)
         self.state = MemberState.OUT
         self._owned.clear()
         self._revoking.clear()

@@ -179,7 +179,7 @@ REASONS = {
     missing_topic: "subscribed topic 'orders' does not exist",
     paused: "wrong prices",
     pausing: "the pause is not complete: one call is running",
-    hung_call: "max_processing_ms",
+    hung_call: "has been running for more than",
     missing_ack: "has not been acknowledged",
     blocked: "retry_order=block holds back",
     delayed_retry: "retry",

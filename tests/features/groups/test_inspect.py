@@ -205,7 +205,7 @@ def test_a_member_logs_its_id_and_its_partitions(broker, admin, caplog):
     with consumer_of(broker) as consumer:
         until(lambda: consumer.poll(0.05) or consumer.assignment)
         (member,) = admin.describe_group("docs").members
-    for text in ("joined as member {}", "member {} was assigned jobs-0", "{} has released jobs-0"):
+    for text in ("joined as member {}", "member {} was assigned jobs-0", "{} has left"):
         until(lambda text=text: text.format(member.member_id) in caplog.text, lambda: caplog.text)
 
 

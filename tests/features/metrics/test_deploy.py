@@ -26,7 +26,8 @@ def test_alerts_and_dashboard_use_only_exported_metrics(exported):
     for name in ("alerts.yml", "grafana-dashboard.json"):
         used = set(METRIC.findall((DEPLOY / name).read_text()))
         assert len(used) > 10
-        assert used <= exported
+        # tests/features/worker/test_on_call.py checks a worker's.
+        assert {one for one in used if not one.startswith("ringlog_worker_")} <= exported
 
 
 def test_manual_lists_exactly_the_exported_metrics_and_alerts(exported):

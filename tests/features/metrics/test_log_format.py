@@ -17,7 +17,7 @@ def test_any_message_stays_one_line_and_keeps_its_traceback():
     record = logging.LogRecord(
         "a.b", logging.ERROR, "", 0, "%s", (text,), (ValueError, error, None)
     )
-    (line,) = JsonFormatter(7).format(record).splitlines()
+    (line,) = JsonFormatter(broker_id=7).format(record).splitlines()
     fields = json.loads(line)
     time = datetime.fromisoformat(fields.pop("time"))
     assert (time.tzinfo, time.timestamp()) == (UTC, pytest.approx(record.created, abs=0.002))

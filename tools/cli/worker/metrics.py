@@ -9,13 +9,14 @@ from prometheus_client.registry import Collector
 
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.metrics.listener import MetricsListener
+from ringlog.client.group.failures.failed_call import ERROR_KINDS
 from ringlog.client.runtime import skip_counts
 from ringlog.tools.cli.worker.running import Worker, log
 
 _PREFIX = "ringlog_worker_"
 _COUNTERS = {
     "records_acked": "Records that the function has handled.",
-    "records_nacked": "Failed attempts, including timeouts.",
+    "records_nacked": "Failed deliveries, including timeouts and waits in an outage.",
     "records_rejected": "Records that were dead-lettered as invalid or rejected.",
     "fetch_errors": "Failed requests to a partition's leader.",
 }
@@ -31,10 +32,17 @@ class _WorkerCollector(Collector):
             buckets=_CALL_BUCKETS_S,
             registry=None,
         )
-        worker.time_calls(self._calls.observe)
+        self._queue = Histogram(
+            f"{_PREFIX}queue_seconds",
+            "Times from a record's timestamp to the start of its call. A batch counts its first.",
+            buckets=(*_CALL_BUCKETS_S, 3 * 3600, 24 * 3600),
+            registry=None,
+        )
+        worker.time_calls(self._calls.observe, self._queue.observe)
 
     def collect(self) -> Iterator[Metric]:
         yield from self._calls.collect()
+        yield from self._queue.collect()
         consumer = self._worker.consumer
         if consumer is None:
             return
@@ -46,14 +54,21 @@ class _WorkerCollector(Collector):
             "Records that an idempotent function had already processed.",
             skip_counts.totals.skipped,
         )
-        lag = GaugeMetricFamily(
-            f"{_PREFIX}lag",
-            "At most this many records are not yet delivered.",
+        failed = CounterMetricFamily(
+            f"{_PREFIX}failed_calls", "Failed calls, by the kind of error.", labels=["kind"]
+        )
+        for kind in ERROR_KINDS:  # `rate` misses the first failures of a series that is new
+            failed.add_metric([kind], totals.failed_calls.get(kind, 0))
+        yield failed
+        yield GaugeMetricFamily(f"{_PREFIX}running_calls", "Running calls.", totals.running_calls)
+        unread = GaugeMetricFamily(
+            f"{_PREFIX}unread_offsets",
+            "Offsets after this process's position. The brokers report the group's lag.",
             labels=["topic", "partition"],
         )
-        for (topic, partition), records in totals.lag.items():
-            lag.add_metric([topic, str(partition)], records)
-        yield lag
+        for (topic, partition), offsets in totals.lag.items():
+            unread.add_metric([topic, str(partition)], offsets)
+        yield unread
         health = GaugeMetricFamily(f"{_PREFIX}health", "1 for the current state.", labels=["state"])
         for name in ("ok", "waiting", "stuck"):
             health.add_metric([name], name == state)

@@ -28,7 +28,7 @@ def test_action_is_logged_whatever_the_log_level(caplog):
         "outcome": "ok",
     }
     assert entries(caplog) == [entry]
-    assert json.loads(JsonFormatter(1).format(caplog.records[0]))["audit"] == entry
+    assert json.loads(JsonFormatter(broker_id=1).format(caplog.records[0]))["audit"] == entry
 
 
 def test_hostile_text_stays_one_short_ascii_line(caplog):
