@@ -167,3 +167,5 @@ class AlterPreview(msgspec.Struct, frozen=True):
     """About how many bytes retention would free."""
     losses: Mapping[str, int]
     """The unfinished records that each group of the topic would lose, as in `count_losses`."""
+    later_losses: Mapping[str, int] = {}
+    """Each group's other unfinished records, if a limit will delete them without waiting for it."""

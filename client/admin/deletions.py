@@ -80,6 +80,16 @@ class DeletionCalls(GroupAdminCalls):
             expired = yield from self._list_offsets(topic, [effect.expired_ms, LATEST])
         forced = {row.partition: _forced_cut(topic, row, effect) for row in topic.partitions}
         cuts = {number: max(cut, expired[number]) for number, cut in forced.items()}
+        losses = yield from self.count_losses(topic, forced if effect.waits_for_groups else cuts)
+        later_losses = {}
+        if effect.size_bytes >= 0 or (effect.expired_ms >= 0 and not effect.waits_for_groups):
+            ends = {row.partition: row.high_watermark + row.held_back for row in topic.partitions}
+            backlogs = yield from self.count_losses(topic, ends)
+            later_losses = {
+                name: backlog - losses[name]
+                for name, backlog in backlogs.items()
+                if 0 <= losses.get(name, -1) < backlog
+            }
         return AlterPreview(
             config=effect.config,
             rules=tuple(effect.rules),
@@ -88,9 +98,8 @@ class DeletionCalls(GroupAdminCalls):
             size_bytes=sum(
                 _deleted_bytes(row, effect, expired[row.partition]) for row in topic.partitions
             ),
-            losses=(
-                yield from self.count_losses(topic, forced if effect.waits_for_groups else cuts)
-            ),
+            losses=losses,
+            later_losses=later_losses,
         )
 
 

@@ -2,21 +2,23 @@
 
 import hashlib
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple
 
 from msgspec import structs
-from starlette.responses import Response
+from starlette.responses import RedirectResponse, Response
 
 from ringlog.client import InvalidArgument, RejectRecord, UnknownGroup, UnknownTopic
 from ringlog.client.admin.redrive import size_of
 from ringlog.client.admin.redrive_readers import no_reader, reader_warnings
 from ringlog.client.admin.repeated_letters import record_identity
+from ringlog.client.group.dead_letters import KEPT_CORRECTION
 from ringlog.client.group_info import DeadLetter
 from ringlog.services.console.browse import Preview, preview
 from ringlog.services.console.findings import plural
 from ringlog.services.console.visit import Outcome, Visit, url, whole_number
+from ringlog.storage.records.one_group import CORRECTS
 
 MAX_LISTED = 5_000
 MAX_LISTED_BYTES = 64 << 20
@@ -28,6 +30,8 @@ _REJECTION = f"\n{RejectRecord.__module__}.{RejectRecord.__name__}"
 """How a traceback names that exception, whose reason is only its message."""
 _VARIABLE = re.compile(r"""(?<!\w)'[^']*'|"[^"]*"|[\w.@-]*[\d@][\w.@-]*""")
 
+type _RecordId = tuple[str, bytes]
+
 
 class _Receivers(NamedTuple):
     """Who can get the copies of a group's dead letters."""
@@ -35,6 +39,55 @@ class _Receivers(NamedTuple):
     choices: list[tuple[str, str]]
     refusal: str
     """Why the group itself cannot, or empty."""
+
+
+class _Failed(NamedTuple):
+    """A record with pending dead letters. An action covers all of them, whatever their reasons."""
+
+    kind: str
+    reason: str
+    """That of its latest failure."""
+    letter_ids: tuple[str, ...]
+    has_correction: bool
+
+
+class _Selection:
+    """The records with pending dead letters that the request's filters select."""
+
+    def __init__(self, visit: Visit, ends: Mapping[str, int] | None = None) -> None:
+        """With `ends`, leave out each record that has a dead letter after the previewed ones."""
+        self.ends: dict[str, int] = {}
+        """Where the pending dead letters end."""
+        records: dict[_RecordId, _Failed] = {}
+        changed = set[_RecordId]()
+
+        def note(letter: DeadLetter) -> None:
+            where, offset = _stored_at(letter), letter.record.offset
+            self.ends[where] = offset + 1
+            _note_failure(records, letter)
+            if ends is not None and offset >= ends.get(where, 0):
+                changed.add(_record_id(letter))
+
+        visit.admin.scan_dead_letters(visit.text("topic"), visit.text("group"), note, pending=True)
+        self.records = {
+            key: failed
+            for key, failed in records.items()
+            if key not in changed and _is_selected(visit, failed)
+        }
+
+    def has(self, letter: DeadLetter) -> bool:
+        """Return True for a dead letter of a selected record, unless it has only just arrived."""
+        failed = self.records.get(_record_id(letter))
+        return failed is not None and _letter_id(letter) in failed.letter_ids
+
+    def reasons(self) -> list[tuple[str, int]]:
+        """Return the number of records for each kind of failure, the most common first."""
+        return Counter(failed.kind for failed in self.records.values()).most_common()
+
+    @property
+    def corrected(self) -> int:
+        """The number of records that have a correction."""
+        return sum(failed.has_correction for failed in self.records.values())
 
 
 def listing(visit: Visit) -> Response:
@@ -57,25 +110,26 @@ def detail(visit: Visit) -> Response:
     if is_cut:
         total = visit.admin.count_dead_letters(topic, group_id, pending=pending)
     # A redrive sends a record once, however many pending dead letters a rewind has left for it.
-    distinct = _one_for_each_record if pending else list
-    by_kind = defaultdict[str, list[DeadLetter]](list)
-    for letter in letters:
-        by_kind[_kind(letter)].append(letter)
-    reasons = Counter({kind: len(distinct(rows)) for kind, rows in by_kind.items()})
+    records = _one_for_each_record(letters)
+    rows = records if pending else letters
+    reasons = Counter(_kind(letter) for letter in rows)
+    selected = [letter for letter in rows if _is_selected(visit, _note_failure({}, letter))]
     return visit.render(
         "dead_letter_reasons",
         topic=topic,
         group_id=group_id,
         total=total,
         listed=len(letters),
-        records=len(_one_for_each_record(letters)),
+        records=len(records),
         stored_in=stored_in,
         has_source=_exists(visit, letters[0].topic if letters else topic),
         is_editable=_is_editable,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
-        waiting=Counter(_kind(letter) for letter in letters if not letter.redriven),
+        waiting=Counter(
+            map(_kind, _one_for_each_record(one for one in letters if not one.redriven))
+        ),
         examples={_kind(letter): letter.reason for letter in letters},
-        page=visit.page(distinct(filter(_selection(visit), letters)), size=_PAGE_LETTERS),
+        page=visit.page(selected, size=_PAGE_LETTERS),
         reason_id=_reason_id,
         letter_id=_letter_id,
         original=lambda letter: _original(visit, letter),
@@ -83,8 +137,32 @@ def detail(visit: Visit) -> Response:
 
 
 def _one_for_each_record(letters: Iterable[DeadLetter]) -> list[DeadLetter]:
-    """Return the latest dead letter of each record."""
-    return list({(_stored_at(one), record_identity(one)): one for one in letters}.values())
+    """Return the dead letter of each record's latest failure."""
+    latest: dict[_RecordId, DeadLetter] = {}
+    for letter in letters:
+        if _is_failure(letter) or _record_id(letter) not in latest:
+            latest[_record_id(letter)] = letter
+    return list(latest.values())
+
+
+def _is_failure(letter: DeadLetter) -> bool:
+    """Return False for a correction that a rewind has kept as a dead letter."""
+    return letter.reason != KEPT_CORRECTION
+
+
+def _note_failure(records: dict[_RecordId, _Failed], letter: DeadLetter) -> _Failed:
+    """Add a dead letter to what is known of its record, and return that."""
+    key = _record_id(letter)
+    failed = _Failed(
+        _kind(letter), letter.reason, (_letter_id(letter),), CORRECTS in dict(letter.headers)
+    )
+    if (earlier := records.get(key)) is not None:
+        failed = (failed if _is_failure(letter) else earlier)._replace(
+            letter_ids=earlier.letter_ids + failed.letter_ids,
+            has_correction=earlier.has_correction or failed.has_correction,
+        )
+    records[key] = failed
+    return failed
 
 
 def _oldest(
@@ -110,14 +188,13 @@ def _oldest(
 def redrive_form(visit: Visit) -> Response:
     """Preview a redrive of the selected dead letters."""
     topic, group_id = visit.text("topic"), visit.text("group")
-    is_selected, reasons, ends = _selection(visit), Counter[str](), dict[str, int]()
+    selection = _Selection(visit)
     source = topic  # the address names the dead-letter topic if its source was deleted
 
     def count(letter: DeadLetter) -> bool:
         nonlocal source
-        if selected := is_selected(letter):
-            reasons[_kind(letter)] += 1
-            source, ends[_stored_at(letter)] = letter.topic, letter.record.offset + 1
+        if selected := selection.has(letter):
+            source = letter.topic
         return selected
 
     result = visit.admin.redrive(topic, group_id, match=count, dry_run=True)
@@ -131,10 +208,11 @@ def redrive_form(visit: Visit) -> Response:
         topic=topic,
         group_id=group_id,
         result=result,
-        reasons=visit.page(reasons.most_common(), "reasons", 10),
+        reasons=visit.page(selection.reasons(), "reasons", 10),
+        corrected=selection.corrected,
         source=source,
         receivers=_receivers(visit, source),
-        previewed=_ends_field(ends),
+        previewed=_ends_field(selection.ends),
         others=[name for name in readers if name != group_id],
         kafka_readers=_kafka_readers(visit, source),
     )
@@ -194,24 +272,23 @@ def discard_form(visit: Visit) -> Response:
     """Ask for confirmation before giving up on the selected dead letters."""
     topic = visit.text("topic")
     group_id = visit.text("group")
-    is_selected = _selection(visit)
-    ends: dict[str, int] = {}
-    reasons = Counter[str]()
-
-    def note(letter: DeadLetter) -> bool:
-        ends[_stored_at(letter)] = letter.record.offset + 1
-        if selected := is_selected(letter):
-            reasons[_kind(letter)] += 1
-        return selected
-
-    count = visit.admin.discard_dead_letters(topic, group_id, match=note, dry_run=True)
+    selection = _Selection(visit)
+    count = visit.admin.discard_dead_letters(topic, group_id, match=selection.has, dry_run=True)
+    consequences = []
+    if count != len(selection.records):
+        consequences.append(f"They stand for the {plural(len(selection.records), 'record')} below.")
+    if selection.corrected:
+        consequences.append(
+            f"This includes the corrected value of {plural(selection.corrected, 'record')}."
+        )
     return visit.render(
         "confirm",
         title="Discard dead letters",
         effect=f"This gives up on {plural(count, 'dead letter')} of group {group_id} in topic "
         f"{topic}. No redrive will send them. They stay readable until they are purged.",
-        reasons=visit.page(reasons.most_common(), "reasons", 10),
-        previewed=_ends_field(ends),
+        consequences=consequences,
+        reasons=visit.page(selection.reasons(), "reasons", 10),
+        previewed=_ends_field(selection.ends),
         name=group_id,
         back=url("dead-letters", topic, group_id),
     )
@@ -244,14 +321,16 @@ def resend_form(visit: Visit) -> Response:
             found.append(letter)
 
     visit.admin.redrive(topic, group_id, match=keep, dry_run=True)
-    if not found:
-        raise InvalidArgument("this record has no pending dead letter", hint="reload the list")
+    back = url("dead-letters", topic, group_id)
+    if not found:  # as after a second click, which has failed for the same reason
+        visit.error = None
+        why = "the record has no pending dead letter, so it has been resent or discarded already"
+        return RedirectResponse(visit.session.announce(Outcome.unchanged(why, back)), 303)
     if not _is_editable(found[0]):
         raise InvalidArgument(
             "this value is binary or has carriage returns, so it cannot be edited here",
             hint="use ringlog dlq resend --value-file",
         )
-    back = url("dead-letters", topic, group_id)
     return visit.render(
         "dead_letter_resend",
         letter=found[0],
@@ -344,17 +423,15 @@ def _previewed_selection(visit: Visit, done: str) -> Callable[[DeadLetter], bool
     """Return a test for the selected dead letters that existed when the form was shown."""
     if not (ends := _previewed_ends(visit)):
         raise InvalidArgument(f"nothing was {done}", hint="confirm the preview")
-    is_selected = _selection(visit)
-    return lambda one: is_selected(one) and one.record.offset < ends.get(_stored_at(one), 0)
+    return _Selection(visit, ends).has
 
 
-def _selection(visit: Visit) -> Callable[[DeadLetter], bool]:
-    """Return a test for the dead letters that the request's filters select."""
+def _is_selected(visit: Visit, failed: _Failed) -> bool:
     reason, search, one = map(visit.text, ("reason", "search", "letter"))
-    return lambda letter: (
-        (not reason or _reason_id(_kind(letter)) == reason)
-        and (not one or _letter_id(letter) == one)
-        and search.lower() in letter.reason.lower()
+    return (
+        (not reason or _reason_id(failed.kind) == reason)
+        and (not one or one in failed.letter_ids)
+        and search.lower() in failed.reason.lower()
     )
 
 
@@ -373,6 +450,10 @@ def _reason_id(reason: str) -> str:
 
 def _stored_at(letter: DeadLetter) -> str:
     return f"{letter.record.topic}:{letter.record.partition}"
+
+
+def _record_id(letter: DeadLetter) -> _RecordId:
+    return _stored_at(letter), record_identity(letter)
 
 
 def _letter_id(letter: DeadLetter) -> str:

@@ -44,7 +44,7 @@ def diagnose(group: GroupInfo) -> Diagnosis:
     # With this health, `why` names what only slows the group, such as its rate or a busy key.
     delays = [_finding(group, "is delayed", group.why, group.hint)] if group.why else []
     if not group.members:
-        reason = f"no consumer is running, and the lag is {plural(group.lag, 'record')}"
+        reason = f"no consumer is running, and the group is {plural(group.lag, 'record')} behind"
         hint = "start a consumer, or delete the group if it is no longer used"
         idle = [_finding(group, "has no consumers", reason, hint)] if group.lag else []
         return Diagnosis("no consumers", idle)

@@ -35,3 +35,15 @@ def catch_up_text(group: GroupInfo) -> str:
         if group.lag > 0 and group.catch_up_seconds >= 0
         else "-"
     )
+
+
+def loss_text(now: int, later: int = 0, spec: str = ",") -> str:
+    """Complete "would lose" with a group's records that go at once, and those that may follow."""
+    if now < 0:
+        return "an unknown number of unprocessed records"
+    text = f"{now:{spec}} unprocessed record{'' if now == 1 else 's'}"
+    if not later:
+        return text
+    return (
+        f"{text} now, and its other {later:{spec}} later, unless it finishes them before the limit"
+    )

@@ -27,7 +27,7 @@ from ringlog.services.console.visit import (
     whole_number,
 )
 
-MAX_PARTITIONS = 64
+MAX_PARTITIONS = 1_000
 """The number of partitions that are browsed together. A key, a time or a search covers all."""
 _READ_WAIT_MS = 10
 _TAIL_WAIT_S = 0.5
@@ -77,17 +77,18 @@ def filter_of(visit: Visit) -> browse.Filter:
 
 
 def chosen_partitions(text: str, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
-    """Return the partitions named by a number, by a range such as `0-9`, or by nothing."""
-    if not text:
-        return topic.partitions
-    first, _, last = text.partition("-")
-    start, end = (whole_number(one.strip(), "partition") for one in (first, last or first))
-    if not (chosen := topic.partitions[start : end + 1]):
-        raise UnknownPartition(
-            f"topic {topic.name} has no partition {text}",
-            hint=f"its partitions are 0-{len(topic.partitions) - 1}",
-        )
-    return chosen
+    """Return the partitions in a list of numbers and ranges, such as `0-9, 12`, or else all."""
+    chosen = set[int]()
+    for part in text.replace(",", " ").replace(" - ", "-").split():
+        first, _, last = part.partition("-")
+        start, end = (whole_number(one, "partition") for one in (first, last or first))
+        if not (numbers := range(len(topic.partitions))[start : end + 1]):
+            raise UnknownPartition(
+                f"topic {topic.name} has no partition {part}",
+                hint=f"its partitions are 0-{len(topic.partitions) - 1}",
+            )
+        chosen.update(numbers)
+    return tuple(topic.partitions[number] for number in sorted(chosen)) or topic.partitions
 
 
 def first_offsets(

@@ -1,10 +1,12 @@
 """The pages that list, create, change and delete topics."""
 
 import itertools
+import json
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+import msgspec
 from starlette.responses import Response
 
 from ringlog.broker.config.topic import (
@@ -17,10 +19,13 @@ from ringlog.client.errors import InvalidConfig, NotAuthorized, some_of
 from ringlog.client.protocol.scheduled import SUFFIX as SCHEDULED_SUFFIX
 from ringlog.client.topic_info import TopicInfo
 from ringlog.services.console.findings import plural
+from ringlog.services.console.lag_text import loss_text
 from ringlog.services.console.overview import TopicRow, in_parallel, topic_row
-from ringlog.services.console.visit import Outcome, Visit, url
+from ringlog.services.console.visit import Outcome, Visit, url, whole_number
 
 SCHEDULED_SHOWN = 200
+SMALL_RISE = 10
+"""A loss may exceed the confirmed count by a tenth, or by this many records, as on a busy topic."""
 
 
 class _Loss(NamedTuple):
@@ -28,6 +33,8 @@ class _Loss(NamedTuple):
 
     text: str
     counts: list[str]
+    losses: Mapping[str, int] = {}
+    """The records that each group would lose at once."""
 
 
 def described(visit: Visit) -> TopicRow:
@@ -106,7 +113,10 @@ def partitions(visit: Visit) -> Response:
 
 def add_partitions(visit: Visit) -> Outcome:
     """Increase a topic's partition count."""
-    name, total = visit.text("topic"), visit.required_number("total")
+    name, total = (
+        visit.text("topic"),
+        whole_number(visit.text("total"), "the new number of partitions"),
+    )
     confirmed_uuid(visit)
     visit.admin.add_partitions(name, total, force=bool(visit.text("force")))
     text = f"Topic {name} now has {total} partitions."
@@ -120,7 +130,12 @@ def settings(visit: Visit) -> Response:
     with suppress(RinglogError):  # the page already shows why the changes are invalid
         loss = _loss(visit, _changes(visit)) if visit.form else loss
     return visit.render(
-        "topic_settings", topic=topic, settings=SETTINGS, fixed=FIXED_AT_CREATION, loss=loss
+        "topic_settings",
+        topic=topic,
+        settings=SETTINGS,
+        fixed=FIXED_AT_CREATION,
+        loss=loss,
+        losses=json.dumps(loss.losses),
     )
 
 
@@ -144,16 +159,37 @@ def _loss(visit: Visit, changes: Mapping[str, str | None]) -> _Loss:
     if losers := [name for name, count in preview.losses.items() if count]:
         rules.append(f"{some_of(losers)} would lose unprocessed records")
     counts = [f"Up to {plural(preview.records, 'record')} would be deleted now."]
-    return _Loss(", and ".join(rules), [*counts, *_loss_lines(preview.losses)])
+    counts += _loss_lines(preview.losses, preview.later_losses)
+    return _Loss(", and ".join(rules), counts, preview.losses)
 
 
-def _loss_lines(losses: Mapping[str, int]) -> list[str]:
+def _loss_lines(losses: Mapping[str, int], later_losses: Mapping[str, int]) -> list[str]:
     return [
-        f"Group {name} would lose an unknown number of unprocessed records."
-        if count < 0
-        else f"Group {name} would lose {plural(count, 'unprocessed record')}."
+        f"Group {name} would lose {loss_text(count, later_losses.get(name, 0))}."
         for name, count in losses.items()
     ]
+
+
+def _check_confirmed(visit: Visit, losses: Mapping[str, int], arrived: int = 0) -> None:
+    """Raise InvalidArgument if a group would lose clearly more than the form has shown.
+
+    `arrived` counts the records that the user has agreed to delete without seeing them.
+    """
+    if not visit.text("losses"):
+        return  # a script saw no form
+    try:
+        shown = msgspec.json.decode(visit.text("losses"), type=dict[str, int])
+    except msgspec.DecodeError:
+        raise InvalidArgument("the form is incomplete", hint="reload the page") from None
+    for name, count in losses.items():
+        confirmed = shown.get(name, 0)
+        most = confirmed + max(SMALL_RISE, confirmed // 10) + arrived
+        if confirmed >= 0 and not 0 <= count <= most:
+            raise InvalidArgument(
+                f"nothing was changed, because group {name} would now lose {loss_text(count)}, "
+                f"and not {confirmed:,}",
+                hint="check the new counts, and confirm again",
+            )
 
 
 def alter(visit: Visit) -> Outcome:
@@ -162,10 +198,12 @@ def alter(visit: Visit) -> Outcome:
     if not (changes := _changes(visit)):
         return Outcome.unchanged("no setting was edited", url("topics", topic, "settings"))
     confirmed_uuid(visit)
-    loss = _loss(visit, changes).text
-    if loss and visit.text("accepted") != loss:
-        raise InvalidArgument(f"nothing was saved yet: {loss}", hint="confirm that, and save again")
-    visit.admin.alter_topic(topic, changes, accept_loss=bool(loss))
+    loss = _loss(visit, changes)
+    if loss.text and visit.text("accepted") != loss.text:
+        hint = "confirm that, and save again"
+        raise InvalidArgument(f"nothing was saved yet: {loss.text}", hint=hint)
+    _check_confirmed(visit, loss.losses)
+    visit.admin.alter_topic(topic, changes, accept_loss=bool(loss.text))
     listed = ", ".join(f"{name} to {value or 'its default'}" for name, value in changes.items())
     return Outcome(f"Set {listed} for topic {topic}.", url("topics", topic, "settings"))
 
@@ -180,14 +218,16 @@ def delete_form(visit: Visit) -> Response:
     if topic.unavailable:
         down = plural(topic.unavailable, "unavailable partition")
         amount = f"an unknown number of records in {down}, and {amount} elsewhere"
-    cuts = {row.partition: row.high_watermark + row.held_back for row in topic.info.partitions}
+    losses = {}
     try:
-        losses = _loss_lines(visit.admin.count_losses(topic.info, cuts))
+        losses = _count_backlogs(visit, topic.info)
+        consequences = _loss_lines(losses, {})
     except RinglogError as error:  # a broken cluster must not prevent a deletion
-        losses = [f"Its groups are unknown: {error.cause}"]
+        consequences = [f"Its groups are unknown: {error.cause}"]
     return visit.render(
         "confirm",
-        consequences=losses,
+        consequences=consequences,
+        losses=json.dumps(losses),
         title=f"Delete topic {name}",
         effect=f"This deletes the topic, which has {amount}{_scheduled_text(visit, name)}.",
         previewed=ends,
@@ -196,6 +236,11 @@ def delete_form(visit: Visit) -> Response:
         name=name,
         back=url("topics", name),
     )
+
+
+def _count_backlogs(visit: Visit, topic: TopicInfo) -> dict[str, int]:
+    ends = {row.partition: row.high_watermark + row.held_back for row in topic.partitions}
+    return visit.admin.count_losses(topic, ends)
 
 
 def _scheduled_text(visit: Visit, name: str) -> str:
@@ -220,11 +265,19 @@ def delete(visit: Visit) -> Outcome:
     name = visit.text("topic")
     visit.require_confirmation(name)
     topic_uuid = confirmed_uuid(visit)
-    ends = _ends_text(visit, visit.admin.describe_topic(name))
+    topic = visit.admin.describe_topic(name)
+    ends = _ends_text(visit, topic)
     if visit.text("previewed") not in {"", ends} and not visit.text("growing"):
         raise InvalidArgument(
             "nothing was deleted, because the topic has changed since it was counted",
             hint="check the new count, and confirm again",
         )
+    losses = {}
+    with suppress(RinglogError):  # as in the form
+        losses = _count_backlogs(visit, topic)
+    previewed = visit.text("previewed")
+    _check_confirmed(
+        visit, losses, max(0, int(ends) - int(previewed)) if previewed.isdecimal() else 0
+    )
     visit.admin.delete_topic(name, topic_uuid=topic_uuid)
     return Outcome(f"Deleted topic {name}.", url("topics"))

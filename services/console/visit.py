@@ -176,9 +176,9 @@ class Visit:
 def whole_number(text: str, what: str) -> int:
     """Parse a number that is zero or more. Raise InvalidArgument, naming `what`."""
     if not (text.isascii() and text.isdecimal() and len(text) <= 18):
-        raise InvalidArgument(
-            f"{what.replace('_', ' ')} is {text!r}", hint="enter a whole number, 0 or more"
-        )
+        problem = f"cannot be {text!r}" if text else "is missing"
+        hint = "enter a whole number, 0 or more"
+        raise InvalidArgument(f"{what.replace('_', ' ')} {problem}", hint=hint)
     return int(text)
 
 
@@ -187,7 +187,10 @@ def parse_offsets(text: str) -> dict[int, int]:
     pairs = [pair.partition("=") for pair in text.replace(",", " ").split()]
     if not all(equals for _, equals, _ in pairs):
         raise InvalidArgument(f"{text!r} is not a list of offsets", hint="for example 0=150, 1=90")
-    return {whole_number(p, "partition"): whole_number(at, "offset") for p, _, at in pairs}
+    offsets = {whole_number(p, "partition"): whole_number(at, "offset") for p, _, at in pairs}
+    if len(offsets) < len(pairs):
+        raise InvalidArgument(f"{text!r} names a partition twice", hint="give each one offset")
+    return offsets
 
 
 def offsets_text(offsets: Mapping[int, int]) -> str:

@@ -99,7 +99,9 @@ class Alteration:
         yield from map(Note, preview.rules)
         total = counted(records_in(before) or 0, "record")
         yield f"would delete up to about {preview.records} of {total}"
-        yield from self._dry_run.consequences(before, preview.cuts, preview.losses)
+        yield from self._dry_run.consequences(
+            before, preview.cuts, preview.losses, preview.later_losses
+        )
         if preview.size_bytes:
             yield Note(f"retention would delete about the oldest {preview.size_bytes:,} bytes")
         if any(preview.losses.values()):

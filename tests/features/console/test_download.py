@@ -59,6 +59,6 @@ def test_an_error_gets_a_page_or_fails_the_download(browser, monkeypatch):
 def test_a_time_selects_the_same_records_on_the_page_and_in_the_file(browser):
     page = browser.open("/topics/orders", start="time", time="2024-01-01T00:00", partitions=0)
     lines = page.follow("Download JSON Lines").html.splitlines()
-    shown = re.findall(r"<code>(=\d+)</code>", page.html)
+    shown = re.findall(r'<code data-label="Value">(=\d+)</code>', page.html)
     assert shown == [json.loads(line)["value"] for line in lines]
     assert len(shown) == 17

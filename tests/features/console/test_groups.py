@@ -24,7 +24,9 @@ def test_group_page_explains_lag_and_reset_applies_the_preview(broker, browser, 
     fail_records(broker.address, FAILURES)
     with BatchProducer(broker.address) as producer:
         producer.send("orders", b"waiting", key=b"anna").result()
-        page = browser.wait_for("/groups/billing", "has no consumers and is 1 record behind")
+        page = browser.wait_for(
+            "/groups/billing", "no consumer is running, and the group is 1 record behind"
+        )
         assert "waiting" in page.follow("Oldest unfinished record").text
 
         path = "/groups/billing/reset"

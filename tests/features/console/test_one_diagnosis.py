@@ -174,7 +174,7 @@ REASONS = {
     low_rate: "the rate of 1/min limits the group",
     busy_key: "key",
     unread_topic: "no member reads refunds",
-    no_consumers: "no consumer is running, and the lag is 1 record",
+    no_consumers: "no consumer is running, and the group is 1 record behind",
     unstarted: "the lag is unknown",
     missing_topic: "subscribed topic 'orders' does not exist",
     paused: "wrong prices",

@@ -24,7 +24,7 @@ def fill(broker, count):
 
 def numbers(page, next_label=""):
     """The numbers in the values on a page, and on the pages after it if a label is given."""
-    found = [int(n) for n in re.findall(r"<code>v(\d+)</code>", page.html)]
+    found = [int(n) for n in re.findall(r'<code data-label="Value">v(\d+)</code>', page.html)]
     if next_label and page.links(next_label):
         found += numbers(page.follow(next_label), next_label)
     return found
@@ -92,7 +92,8 @@ def test_bad_addresses_and_filters_are_explained(browser):
         assert (page.status, text in page.text) == (status, True), (path, page.text)
 
 
-def test_many_partitions_are_paged(browser, admin):
+def test_many_partitions_are_paged(browser, admin, monkeypatch):
+    monkeypatch.setattr("ringlog.services.console.records.MAX_PARTITIONS", 64)
     admin.create_topic("wide", 70, config={"storage": "memory"})
     last = browser.open("/topics/wide/partitions").follow("Next")
     assert re.findall(r"wide-(\d+)", last.text) == [str(n) for n in range(50, 70)]

@@ -22,7 +22,7 @@ def test_a_reset_is_previewed_once_the_running_call_has_finished(broker, browser
         page = forced.follow("Pause it first").submit(reason="wrong rows")
         assert page.url.path == "/groups/billing/reset"
         assert "Reset to these offsets" not in page.text
-        browser.wait_for("/groups/billing", "Pausing: one call is running")
+        browser.wait_for("/groups/billing", "the pause is not complete: one call is running")
         assert "nothing was reset, because one call is running" in forced.submit().text
         finish()
         preview = browser.wait_for(str(page.url), "process 5 records again")
@@ -174,11 +174,15 @@ def test_stop_waiting_gives_up_the_records_that_wait(
             worker.join()
 
 
-def test_a_start_at_a_time_reads_all_partitions(broker, browser, admin):
+def test_the_newest_records_and_a_time_cover_all_partitions(broker, browser, admin):
     admin.add_partitions("orders", 100)
     send(broker, 1, partition=99)
     assert "1 record" in browser.open("/topics/orders", start="time", time="2020-01-01").text
-    assert "Only partitions 0-63 were read" in browser.open("/topics/orders").text
+    assert "1 record" in browser.open("/topics/orders").text
+    assert (
+        "1 record in partitions 0, 1, 99 of"
+        in browser.open("/topics/orders", partitions="99, 0-1").text
+    )
 
 
 def test_a_reset_that_would_count_outputs_twice_names_the_offsets(broker, browser, admin):

@@ -166,9 +166,12 @@ def test_returned_records_are_not_counted_as_retrying() -> None:
     user = ScriptedMember(bench)
     user.join()
     user.begin()
-    user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), nack(2, 1, kind=g.RELEASED)])
+    unseen = g.Failure(2, 3, g.RELEASED, -1, g.NOT_SEEN, 1)
+    user.settle(topic_uuid, [], [nack(0, 1), nack(1, 1), unseen])
     user.settle(topic_uuid, [], [nack(1, 2, kind=g.RELEASED)])  # this record failed earlier
     assert described(bench).partitions[0].retrying == 2
+    user.settle(topic_uuid, [], [nack(3, 1, kind=g.RELEASED)])  # it waits, and uses no attempt
+    assert described(bench).partitions[0].retrying == 3
 
 
 def test_shared_dead_letter_topic_is_rejected_before_offsets_exist() -> None:
