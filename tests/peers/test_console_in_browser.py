@@ -463,7 +463,7 @@ def test_a_reset_offers_a_pause_and_waits_for_the_running_call(broker, page, tmp
             look(page, tmp_path / "offer")
             click(page, "Pause it first")
             page.get_by_role("button", name="Pause").click()
-            see(page, "the pause is not complete: one call is running")
+            see(page, "Pausing: one call is running")
             finish()
             see(page, "process 5 records again")  # appears without a reload by the user
             click(page, "Reset to these offsets")

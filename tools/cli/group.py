@@ -184,7 +184,7 @@ def describe(
         )
     _print_settings(found, show_all=show_all)
     for text in _problems(found):
-        say(f"warning: {text}")
+        say_paragraph(for_named_cluster(f"warning: {text}", stream=sys.stderr))
 
 
 def _print_settings(found: GroupInfo, *, show_all: bool) -> None:

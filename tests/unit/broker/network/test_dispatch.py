@@ -270,7 +270,8 @@ def test_every_api_is_either_reading_or_writing() -> None:
                ApiKey.LIST_TRANSACTIONS, ApiKey.CHECK_TRANSACTION,
                ApiKey.REPLICA_STATES, ApiKey.CAN_STOP, ApiKey.IN_SYNC, ApiKey.CHECK_PASSWORD,
                ApiKey.DESCRIBE_GROUP, ApiKey.WATCH_ENDS, ApiKey.SLOWEST_GROUPS,
-               ApiKey.DIGEST_REPLICA, ApiKey.COUNT_RECORDS, ApiKey.CHECK_ALTERATION}  # fmt: skip
+               ApiKey.DIGEST_REPLICA, ApiKey.COUNT_RECORDS, ApiKey.CHECK_ALTERATION,
+                   ApiKey.INSPECT_GROUP}  # fmt: skip
     assert set(ApiKey) == reading | WRITING_APIS | {ApiKey.PRODUCE}
     assert not reading & WRITING_APIS
     assert ApiKey.PRODUCE not in reading | WRITING_APIS
