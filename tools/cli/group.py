@@ -159,32 +159,29 @@ def describe(
         return
     _print_progress(found)
     if found.members:
-        without = "shared" if found.settings.get("group_mode") == "shared" else "none"
-        has_release = any(row.release for row in found.members)
-        print_table(
-            (
-                "member",
-                "client",
-                "partitions",
-                "last heartbeat",
-                *["release"] * has_release,
-                "process",
-            ),
-            [
-                (
-                    row.member_id[:MEMBER_ID_CHARS],
-                    row.client_id,
-                    " ".join(map(str, row.partitions)) or without,
-                    f"{row.idle_ms / 1000:.1f} s ago",
-                    *[row.release or "-"] * has_release,
-                    process_text(row),
-                )
-                for row in found.members
-            ],
-        )
+        _print_members(found)
     _print_settings(found, show_all=show_all)
     for text in _problems(found):
         say_paragraph(for_named_cluster(f"warning: {text}", stream=sys.stderr))
+
+
+def _print_members(found: GroupInfo) -> None:
+    without = "shared" if found.settings.get("group_mode") == "shared" else "none"
+    has_release = any(row.release for row in found.members)
+    print_table(
+        ("member", "client", "partitions", "last heartbeat", *["release"] * has_release, "process"),
+        [
+            (
+                row.member_id[:MEMBER_ID_CHARS],
+                row.client_id,
+                " ".join(map(str, row.partitions)) or without,
+                f"{row.idle_ms / 1000:.1f} s ago",
+                *[row.release or "-"] * has_release,
+                process_text(row),
+            )
+            for row in found.members
+        ],
+    )
 
 
 def _print_settings(found: GroupInfo, *, show_all: bool) -> None:

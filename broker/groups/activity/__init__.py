@@ -1,0 +1,1 @@
+"""What a group's members are doing: their running calls, and the partitions that stand still."""
