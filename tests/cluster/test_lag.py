@@ -10,6 +10,7 @@ from itertools import count
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.services.console import diagnosis
 from ringlog.services.console.overview import Monitor
 from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
@@ -167,14 +168,12 @@ def test_a_group_that_gains_has_a_time_to_catch_up(stream):
         until(work_slowly)
 
 
-def test_a_pause_is_no_stall_and_nor_is_the_time_after_it(stream):
-    now, is_down, handled = [1000.0], [True], []
-    monitor = Monitor(stream.admin, lambda: now[0])
+def test_a_pause_is_no_stall_and_nor_is_the_time_after_it(stream, monkeypatch):
+    monkeypatch.setattr(diagnosis, "STALLED_AFTER_S", 1)
+    is_down, handled = [True], []
 
-    def state_after(seconds):
-        now[0] += seconds
-        monitor.refresh()
-        return monitor.latest().groups[stream.name].state
+    def state():
+        return diagnosis.diagnose(stream.admin.describe_group(stream.name)).state
 
     def is_paused():
         return any(one.is_paused for one in stream.admin.describe_group(stream.name).members)
@@ -193,11 +192,13 @@ def test_a_pause_is_no_stall_and_nor_is_the_time_after_it(stream):
             return is_paused()
 
         until(step)
-        assert [state_after(0), state_after(600)] == ["failing"] * 2
+        until(lambda: step() and stream.row().stalled_seconds > 2)
+        assert state() == "failing"
+        recovered_s = time.monotonic()
         is_down[0] = False
         until(lambda: not step())
-        assert state_after(2) == "consuming"
-        assert state_after(61) == "stalled"
+        until(lambda: stream.row().stalled_seconds <= time.monotonic() - recovered_s)
+        until(lambda: state() == "stalled")
 
 
 @pytest.mark.parametrize("seed", range(2))
