@@ -86,9 +86,9 @@ def _print(found: GroupInspection, *, as_json: bool) -> None:
 
 
 def _screen(found: GroupInspection) -> Text:
-    notes = [f"as of {time_text(wall_ms())}", *_warnings(found)]
-    lines = [escape_text(_title(found)), *layout.table_lines(*_table(found)), ""]
-    return Text("\n".join([*lines, *map(escape_text, notes)]))
+    """The table comes last, because whatever does not fit into the terminal is cut off."""
+    notes = [f"{_title(found)} (as of {time_text(wall_ms())})", *_warnings(found)]
+    return Text("\n".join([*map(escape_text, notes), *layout.table_lines(*_table(found))]))
 
 
 def _title(found: GroupInspection) -> str:

@@ -17,6 +17,8 @@ from ringlog.client import Admin, AsyncAdmin, BatchProducer, Consumer, InvalidAr
 from ringlog.client.group import reports
 from ringlog.tools.cli import main
 from tests.fixtures.clients import read
+from tests.fixtures.processes import command, environment
+from tests.fixtures.terminals import Terminal
 from tests.fixtures.waiting import until
 
 
@@ -176,6 +178,25 @@ def test_a_member_of_an_earlier_release_is_named(broker, admin, monkeypatch):
     with consumer_of(broker):
         (member,) = admin.inspect_group("docs").members
     assert "a release before 1.0.0" in member.no_answer
+
+
+def test_a_watch_names_a_missing_member_although_the_records_fill_the_terminal(
+    broker, admin, monkeypatch
+):
+    monkeypatch.setattr("ringlog.client.consumer.wiring.os", type("os", (), {"getpid": int}))
+    send(broker, [b"%d" % number for number in range(30)])
+    watch = command("group", "inspect", "docs", "--watch", "60", "-b", broker.address)
+    shell = environment(TERM="xterm", COLUMNS="200", LINES="24")
+    with consumer_of(broker) as consumer, Terminal(200) as terminal:
+        for record in read(consumer, 30):
+            consumer.nack(record, delay_ms=600_000)
+        inspection_with(admin, (0, 0, 30))
+        with subprocess.Popen(watch, stdout=terminal.device, env=shell) as process:
+            try:
+                until(lambda: "jobs-0" in terminal.read(), terminal.read)
+                assert "are missing: it runs a release before 1.0.0" in terminal.read()
+            finally:
+                process.kill()
 
 
 def test_the_command_prints_keys_and_errors_as_text(broker, admin, capsys):
