@@ -75,6 +75,7 @@ def test_the_calls_of_an_outage_are_in_the_metrics(broker, tmp_path):
     assert found['ringlog_worker_failed_calls_total{kind="bad_data"}'] == 0
     assert found["ringlog_worker_queue_seconds_count"] >= 3
     assert found["ringlog_worker_queue_seconds_sum"] > 0
+    assert 'ringlog_worker_lag{partition="0",topic="jobs"}' in found
     dashboard = (ROOT / "deploy/grafana-dashboard.json").read_text()
     used = set(re.findall(r"ringlog_worker_\w+", dashboard))
     assert len(used) == 3

@@ -61,14 +61,14 @@ class _WorkerCollector(Collector):
             failed.add_metric([kind], totals.failed_calls.get(kind, 0))
         yield failed
         yield GaugeMetricFamily(f"{_PREFIX}running_calls", "Running calls.", totals.running_calls)
-        unread = GaugeMetricFamily(
-            f"{_PREFIX}unread_offsets",
-            "Offsets after this process's position. The brokers report the group's lag.",
+        lag = GaugeMetricFamily(
+            f"{_PREFIX}lag",
+            "Records after this process's position, even if finished. Not the group's lag.",
             labels=["topic", "partition"],
         )
-        for (topic, partition), offsets in totals.lag.items():
-            unread.add_metric([topic, str(partition)], offsets)
-        yield unread
+        for (topic, partition), records in totals.lag.items():
+            lag.add_metric([topic, str(partition)], records)
+        yield lag
         health = GaugeMetricFamily(f"{_PREFIX}health", "1 for the current state.", labels=["state"])
         for name in ("ok", "waiting", "stuck"):
             health.add_metric([name], name == state)
