@@ -11,6 +11,7 @@ from ringlog.client.group.failures.policy import FailurePolicy
 from ringlog.client.protocol.inspection import MemberReport, ReportedRecord
 from ringlog.storage.types import TopicPartition
 
+SLOW_CALL_MS = 1_000
 _AGE = attrgetter("age_ms")
 
 
@@ -68,6 +69,16 @@ def unanswered_deliveries(
                     attempt=block.attempt,
                     records=block.marks.count(OPEN, 0, received),
                 )
+
+
+def in_slow_calls(calls: Iterable[RunningRecord], now_ms: int) -> set[tuple[str, int]]:
+    """Return the partitions of the slow calls, which have had their turn and may be stalled."""
+    return {
+        (record.topic, record.partition)
+        for call in calls
+        if now_ms - call.since_ms >= SLOW_CALL_MS
+        for record in call.records
+    }
 
 
 def move_delay(moving: Collection[TopicPartition], calls: Iterable[RunningRecord]) -> str:

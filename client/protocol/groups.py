@@ -237,6 +237,8 @@ class GroupHeartbeatRequest(Message):
     """The answer to the last `GroupHeartbeatResponse.inspection`."""
     move_delay: str = ""
     """Names the call for which a `moving` partition waits, while there is one."""
+    in_slow_calls: tuple[tuple[bytes, Int64], ...] = ()
+    """The (topic UUID, partition) pairs that have a record in a call of over a second."""
 
 
 class GroupHeartbeatResponse(Message):

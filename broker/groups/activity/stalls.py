@@ -28,6 +28,8 @@ class StallClocks:
         self._finished: dict[PartitionKey, int] = {}
         """The number of finished offsets at the last sample."""
         self._was_held_up = False
+        self.in_slow_calls: dict[str, tuple[PartitionKey, ...]] = {}
+        """By member, the partitions that had a record in a slow call at its last heartbeat."""
         self.due_ms = 0
         """When to take the next sample."""
 
@@ -48,6 +50,7 @@ class StallClocks:
         self._waits = {}
         working = self._working_owners()
         owners = self._group.membership.owners
+        running = {key for keys in self.in_slow_calls.values() for key in keys}
         for key, ledger in self._group.ledgers.items():
             ends = self._ends.known(key)
             if ends is None or max(ends.log_start, ledger.committed) >= ends.high_watermark:
@@ -56,9 +59,10 @@ class StallClocks:
             # A partition in which a later record is finished has had its turn and its permit.
             waits_for_permit = is_rate_limited and not ledger.settled
             waits_for_turn = owner in working and not ledger.unsettled_ranges
+            is_queued = (waits_for_permit or waits_for_turn) and key not in running
             wait = before.get(key)
             is_same = wait is not None and (wait.committed, wait.owner) == (ledger.committed, owner)
-            if wait is None or not is_same or waits_for_permit or waits_for_turn:
+            if wait is None or not is_same or is_queued:
                 wait = _Wait(ledger.committed, owner, now_ms)
             self._waits[key] = wait
 

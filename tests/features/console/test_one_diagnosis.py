@@ -245,6 +245,26 @@ def test_a_partition_that_waits_for_its_turn_is_not_stalled(broker, admin):
         assert first == 0 < second
 
 
+def test_a_hung_call_is_a_stall_while_other_partitions_advance(broker, admin):
+    may_end = threading.Event()
+
+    def stalled_seconds_after_another_record():
+        def hung_partition():
+            hung, other = admin.describe_group("billing").partitions
+            return other.committed == other.high_watermark and hung
+
+        send(broker.address, 1, partition=1)
+        return until(hung_partition).stalled_seconds
+
+    send(broker.address, 1, partition=0)
+    with (
+        running(broker.address, lambda record: record.partition or may_end.wait(), concurrency=2),
+        ending(may_end),
+    ):
+        until(lambda: admin.list_groups() and admin.describe_group("billing").lag == 1)
+        until(lambda: stalled_seconds_after_another_record() > 0)
+
+
 def test_a_partition_that_waits_for_a_permit_or_a_resume_is_not_stalled(broker, admin, monkeypatch):
     monkeypatch.setattr(diagnosis, "STALLED_AFTER_S", 0.01)
     with low_rate(broker.address, admin):
