@@ -77,7 +77,8 @@ class Project:
     def printed_after(self, command):
         """Return the lines that the guide shows as the output of a command."""
         text = self.guide.partition(f"$ {command}\n")[2].partition("```")[0]
-        return re.sub(r"(?m)^.*\[\d+\] ", "", text).splitlines()  # without times and process ids
+        lines = re.sub(r"(?m)^.*\[\d+\] ", "", text).splitlines()  # without times and process ids
+        return [line for line in lines if line != "..."]
 
 
 @pytest.fixture
