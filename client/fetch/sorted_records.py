@@ -118,9 +118,9 @@ class SortedRecords:
         self.queued_bytes = 0
         self.deferred = DeferredRecords()
         self.waiting_counts: Counter[Partition] = Counter()
-        """Each partition's number of `queued` records that are of the kind WAITING."""
+        """Each partition's number of records of the kind WAITING, also if they are deferred."""
         self.other_counts: Counter[Partition] = Counter()
-        """The same for the other kinds. Neither has a count of zero."""
+        """Each partition's number of `queued` records of other kinds. Neither has a count of 0."""
         self.has_new_counts = False
         """Set when a partition enters or leaves either of the two. Its reader clears it."""
         self.priority: Collection[str] = ()
@@ -166,6 +166,7 @@ class SortedRecords:
         else:
             entry.serial = self._last_serial = self._last_serial + 1
         entry.rank = record.offset if entry.kind is Kind.NEW else entry.serial
+        self.queued_bytes += entry.size_bytes
         self._count(entry, 1)
         queues = self._queues.setdefault((record.topic, record.partition), {})
         if (queue := queues.get(entry.queue_id)) is None:
@@ -180,9 +181,12 @@ class SortedRecords:
         """Remove an entry. The next one of its queue takes its place."""
         record = entry.record
         del self.entries[id(record)]
-        if self.queued.pop(id(record), None) is None:
-            self.deferred.remove(record)
+        was_queued = self.queued.pop(id(record), None) is not None
+        if was_queued:
+            self.queued_bytes -= entry.size_bytes
         else:
+            self.deferred.remove(record)
+        if was_queued or entry.kind is Kind.WAITING:
             self._count(entry, -1)
         queues = self._queues[record.topic, record.partition]
         queue = queues[entry.queue_id]
@@ -213,7 +217,9 @@ class SortedRecords:
         """Count a queued entry as deferred from now on."""
         record = entry.record
         del self.queued[id(record)]
-        self._count(entry, -1)
+        self.queued_bytes -= entry.size_bytes
+        if entry.kind is not Kind.WAITING:
+            self._count(entry, -1)
         self.deferred.add(record, entry.order, entry.size_bytes, is_deserialized=is_deserialized)
 
     def in_order_of_delivery(self) -> list[Record]:
@@ -241,7 +247,6 @@ class SortedRecords:
     def _count(self, entry: Entry, change: int) -> None:
         partition = entry.record.topic, entry.record.partition
         counts = self.waiting_counts if entry.kind is Kind.WAITING else self.other_counts
-        self.queued_bytes += change * entry.size_bytes
         before = counts.get(partition, 0)
         if before + change:
             counts[partition] = before + change

@@ -260,6 +260,18 @@ def test_shared_mode_looks_past_a_long_run_of_failing_records(members, timeout_s
     assert len(service.done) == 10
 
 
+def test_waiting_records_behind_their_busy_key_do_not_keep_a_member_from_leasing():
+    with virtual_loop(1) as loop:
+        service = Service(loop, timed(down=10, job=2), "shared")
+        service.create("a", 1)
+        values = [b"down", b"job", b"job", b"job", b"job"] * 60
+        keys = [value if value == b"down" else b"%d" % at for at, value in enumerate(values)]
+        service.send("a", 0, values, keys)
+        # The failing key occupies one handler, and the other seven need 69 s.
+        service.play(service.run_for(80, "tasks", handlers=8))
+    assert len(service.done) == 240
+
+
 def test_a_member_that_has_slowed_down_leaves_its_read_ahead_to_others():
     async def work(_record):
         if service.calls[-1].member == 0:

@@ -208,9 +208,9 @@ class Dispatcher:
             if (entry := self._first_free(kinds, source, held, start)) is None:
                 if (call := prefetched.begin_unsorted(start, now_ms)) is not None:
                     return call
-                if not held:
-                    prefetched.defer_sorted()
                 entry = self._first_free((Kind.WAITING,), source, held, start)
+                if not held:
+                    prefetched.defer_sorted(with_waiting=entry is None)
             if entry is None or self._awaits_better(entry, kinds):
                 return None
             if not self._pacing.may_start(now_ms, min(free_handlers, 1 + len(prefetched))):
