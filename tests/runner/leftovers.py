@@ -26,8 +26,11 @@ GRACE_S = 20
 NOT_OF_A_TEST = (threading._DummyThread, GarbageCollectorThread)
 """The first stands for a thread of C code, also after its end. pyzmq starts the second once."""
 
-IDLE_FOR_GOOD = ("ringlog-log", "AnyIO worker thread")
-"""The first serves the whole process. AnyIO sometimes leaves an idle thread when its loop ends."""
+IDLE_FOR_GOOD = ("ringlog-log", "AnyIO worker thread", "lockstep")
+"""The first serves the whole process. AnyIO sometimes leaves an idle thread when its loop ends.
+
+The last runs only while its virtual loop lets it, so a simulated crash stops it for good.
+"""
 
 _shared = weakref.WeakSet()
 """The threads and clients that are not the current test's."""

@@ -15,7 +15,7 @@ class LockstepThread(threading.Thread):
     """A thread that runs only while the event loop waits for it."""
 
     def __init__(self, target, args=(), **_):
-        super().__init__(daemon=True)
+        super().__init__(name="lockstep", daemon=True)
         self.loop = getattr(threading.current_thread(), "loop", None) or asyncio.get_running_loop()
         self.ended = self.loop.create_future()
         self._work = partial(target, *args)
