@@ -394,6 +394,9 @@ def alter(context: CoordinatorContext, request: AlterGroupRequest, group: Group)
     """
     change = altered_by_member if request.is_from_member else altered_by_operator
     settings = change(group.settings, request.settings)
+    if request.is_from_member is None and request.settings.rate is not None:
+        # A worker that is deployed with a new rate must not end the way back to its release.
+        settings = replace(settings, overridden_rate="")
     if request.share_from_start is not None:
         settings = replace(settings, share_from_start=request.share_from_start)
     if settings.dead_letter_topic != group.settings.dead_letter_topic:

@@ -155,8 +155,11 @@ class AlterGroupRequest(Message):
     """Create the group if it does not exist."""
     share_from_start: bool | None = None
     """Whether Kafka's share consumers start at the earliest offset. None leaves it unchanged."""
-    is_from_member: bool = False
-    """Whether a starting member asks. It leaves an operator's rate, unless its own has changed."""
+    is_from_member: bool | None = None
+    """Whether a starting member asks. It leaves an operator's rate, unless its own has changed.
+
+    None comes from a client that does not say. Its rate applies, and overrides none for later.
+    """
 
 
 class ResetPartition(Message):

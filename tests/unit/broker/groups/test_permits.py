@@ -1,5 +1,7 @@
 """The coordinator spaces a group's permits, and gives them to the members in turn."""
 
+import pytest
+
 from ringlog.client.protocol.group_admin import (
     PAUSE,
     AlterGroupRequest,
@@ -102,6 +104,17 @@ def test_a_lower_rate_does_not_charge_the_last_grant_again():
     assert granted(member) == 0
     bench.advance(1_100)
     assert granted(member) == 1
+
+
+@pytest.mark.parametrize(("is_from_member", "rate"), [(False, "1/s"), (None, "5/s")])
+def test_only_a_known_operators_rate_is_an_override(is_from_member, rate):
+    bench, _, _ = group_broker()
+    join(bench, "a", "5/s")
+    for one, by_member in (("1/s", is_from_member), ("5/s", True)):
+        body = AlterGroupRequest(GROUP, GroupSettings(rate=one), is_from_member=by_member)
+        bench.request(ApiKey.ALTER_GROUP, body, Done)
+    found = bench.request(ApiKey.DESCRIBE_GROUP, DescribeGroupRequest(GROUP), DescribeGroupResponse)
+    assert found.settings.rate == rate
 
 
 def test_a_paused_group_gets_no_permit():
