@@ -10,6 +10,7 @@ from pathlib import Path
 PINNED = Path(__file__).with_name("piped_0_9_0.txt")
 NEW_FIELDS = (
     r', "(unfinished|is_lag_exact|lag_seconds|catch_up_seconds)": [^,}]+'
+    r'|, "(stalled_seconds|finished_ahead|resets)": [^,}]+'
     r'|(?<="remote_bytes": 0), "records": \d+'
     r'|, "pause": null|, "outputs": \[\]'
 )
