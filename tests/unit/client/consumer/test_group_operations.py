@@ -459,6 +459,30 @@ def test_reentrant_acknowledgements_are_deferred_and_reentrant_waits_are_rejecte
         assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
 
 
+def test_a_commit_does_not_overtake_a_deferred_nack_that_another_thread_has_taken(world):
+    is_taken = threading.Event()
+    may_go_on = threading.Event()
+    with world.consumer() as consumer:
+        records = consumer.poll(FAR_S, 4)
+
+        def nack():
+            if not is_taken.is_set():
+                is_taken.set()
+                may_go_on.wait(FAR_S)
+            return consumer.nack(records[1], delay_ms=60_000, reason="later")
+
+        consumer._group._queued_acks.append(nack)
+        other = threading.Thread(target=consumer._group.apply_queued_acks)
+        other.start()
+        assert is_taken.wait(FAR_S)
+        consumer.commit(records)
+        may_go_on.set()
+        other.join()
+        consumer.commit([])
+        ledger = world.coordinator.ledger()
+        assert (ledger.committed, ledger.settled, ledger.retries) == (1, {2, 3}, {1: 2})
+
+
 def test_close_from_an_interrupting_signal_handler_does_not_wait(
     world: World,
 ) -> None:
