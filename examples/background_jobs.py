@@ -9,6 +9,7 @@ Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 import os
 import tempfile
 import threading
+import time
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -81,11 +82,15 @@ def summarize(job: Job) -> None:
     words = []
     answer = ask_model(text)
     while not status(f"{job.id}/cancel"):
-        if (word := next(answer, None)) is None:
+        producer.send("status", {"state": "running", "words": len(words)}, key=job.id)
+        report_at = time.monotonic() + 1  # noqa: TID251 the job needs the time
+        for word in answer:
+            words.append(word)
+            if time.monotonic() >= report_at:  # noqa: TID251 the job needs the time
+                break
+        else:
             producer.send("status", {"state": "done", "summary": " ".join(words)}, key=job.id)
             return
-        words.append(word)
-        producer.send("status", {"state": "running", "words": len(words)}, key=job.id)
     producer.send("status", {"state": "cancelled"}, key=job.id)
 
 

@@ -3,8 +3,11 @@
 import re
 import runpy
 from http.client import HTTPConnection
+from types import SimpleNamespace
 
-from ringlog.client import Admin
+import pytest
+
+from ringlog.client import Admin, Consumer
 from tests.features.worker.test_worker import Shop, logged
 from tests.fixtures import processes
 from tests.fixtures.paths import ROOT
@@ -51,6 +54,43 @@ def test_the_guides_workers_reply_for_every_job(broker, tmp_path, monkeypatch):
             expected = ["done", "failed", "cancelled"]
             until(lambda: [status(job).get("state") for job in jobs] == expected)
         assert status(jobs[0])["summary"] == "Sales rose sharply"
+
+
+@pytest.mark.parametrize(
+    ("cancel_at", "reports", "last"),
+    [(None, [0, 64, 128, 192], "done"), (100, [0, 64], "cancelled")],
+)
+def test_a_job_reports_and_checks_once_a_second(
+    broker, tmp_path, monkeypatch, cancel_at, reports, last
+):
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", broker.address)
+    monkeypatch.setenv("DOCUMENTS", str(tmp_path))
+    with Admin(broker.address) as admin:
+        admin.create_topic("bulk")
+        admin.create_topic("status", config={"cleanup.policy": "compact"})
+    program = runpy.run_path(str(EXAMPLE))["summarize"].__globals__
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+
+    def ask_model(text):
+        for number, word in enumerate(text.split()):
+            clock.now += 1 / 64
+            if number == cancel_at:
+                program["cancel"](job_id)
+            yield word
+
+    program.update(ask_model=ask_model, time=clock)
+    with program["connected"]():
+        job_id = program["submit"]("word " * 200)
+        program["summarize"](program["Job"](job_id))
+    with Consumer("status", auto_offset_reset="earliest", value_deserializer="json") as reader:
+        records = []
+        until(lambda: records.extend(reader.poll(0.1)) or last in states(records, job_id))
+    sent = [record.value for record in records if record.key.decode() == job_id]
+    assert sent[:-1] == [{"state": "running", "words": count} for count in reports]
+
+
+def states(records, job_id):
+    return [record.value["state"] for record in records if record.key.decode() == job_id]
 
 
 def test_a_worker_shows_its_output_metrics_release_and_rate(broker, tmp_path, monkeypatch):
