@@ -28,10 +28,10 @@ def check_complete(
     `option` is how the user accepts an incomplete range.
     """
     deleted = yield from find_each(partitions, DELETED_TIME)
-    if cut := [one for one in partitions if deleted[one] >= since_ms]:
+    if cut := [partition for partition in partitions if deleted[partition] >= since_ms]:
         raise OffsetOutOfRange(
             "the range is incomplete: retention or delete_records has deleted records of "
-            f"{some_of([str(one) for one in sorted(cut)])} with times up to "
+            f"{some_of([str(partition) for partition in sorted(cut)])} with times up to "
             f"{_time(max(deleted.values()))}",
             hint=f"start later, restore the topic from a backup, or take what is left: {option}",
         )

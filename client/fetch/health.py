@@ -30,7 +30,9 @@ def health_of(
     waiting: Health | None = None
     slots = list(slots)
     is_halted = FetchStatus.HALTED
-    halted = tuple(one.partition for one in slots if one.status is is_halted and not one.chunks)
+    halted = tuple(
+        state.partition for state in slots if state.status is is_halted and not state.chunks
+    )
     for state in slots:
         problem = state.current_error or _overdue_error(state, late_ms)
         if problem is None or _error_may_be_stale(state):

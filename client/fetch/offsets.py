@@ -92,7 +92,7 @@ def await_positions(
     with agent.changed:
         while True:
             check_open()
-            states = [fetcher.states[one] for one in partitions if one in fetcher.states]
+            states = [fetcher.states[name] for name in partitions if name in fetcher.states]
             for state in states:
                 if (
                     state.status is FetchStatus.HALTED

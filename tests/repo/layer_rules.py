@@ -218,7 +218,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "queue threading time",
         "the threads of `Consumer.run`",
     ),
-    "client/consumer/handlers/bursts.py": ("time", "times the handlers of `run`"),
+    "client/consumer/handlers/call_series.py": ("time", "times the handlers of `run`"),
     "client/consumer/time_slices.py": ("time", "ends a series of records after a time"),
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),

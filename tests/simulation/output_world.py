@@ -176,7 +176,7 @@ class World:
         patch.setattr(f"{WRITER}.BatchProducer", producer)
         patch.setattr(f"{WRITER}.threading", SimpleNamespace(Event=_Event, Thread=new_thread))
         patch.setattr(
-            "ringlog.client.consumer.handlers.bursts.monotonic_ns",
+            "ringlog.client.consumer.handlers.call_series.monotonic_ns",
             lambda: self.loop.bench.clock_ms * 10**6,
         )
 

@@ -59,7 +59,7 @@ class PendingAcks:
         self.acked = acked
         self.failed = sorted(failed, key=attrgetter("start"))
         if any(low.end > high.start for low, high in pairwise(self.failed)):
-            last = {at: one for one in failed for at in range(one.start, one.end)}
+            last = {at: failure for failure in failed for at in range(failure.start, failure.end)}
             self.failed = [replace(last[at], start=at, end=at + 1) for at in sorted(last)]
         self.part: SettlePartition | None = None
         """The part that has been sent and is awaiting a response."""
@@ -167,7 +167,7 @@ class AckOutbox:
         return (
             bool(is_acked)
             or any(ACKED in block.marks for block in self._deliveries.blocks)
-            or any(one.kind in {NACK, REJECT} for one in self.unstored_failures)
+            or any(failure.kind in {NACK, REJECT} for failure in self.unstored_failures)
         )
 
     @property
@@ -221,7 +221,11 @@ class AckOutbox:
             part.empty = (gap.start, gap.stop)
         if deliveries.lost:
             deliveries.lost.drop_below(self._position.committed)
-            lost = (one for acked in pairs(part.acked) for one in deliveries.lost.parts(*acked))
+            lost = (
+                lost_range
+                for acked in pairs(part.acked)
+                for lost_range in deliveries.lost.parts(*acked)
+            )
             part.lost = tuple(islice(lost, MAX_LOST_RANGES))
         return part
 

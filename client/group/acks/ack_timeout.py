@@ -211,14 +211,14 @@ class AckTimeouts:
         if self.waits_for_commit:
             timeout_ms = GIVE_WAY_MS
             if is_starved and self.gives_way and self.starved is None:
-                overdue = [one for one in blocks if OPEN in one[1].marks]
+                overdue = [pair for pair in blocks if OPEN in pair[1].marks]
         else:
             if is_starved and self.starved is None:
                 self._grace_until_ms = now_ms + timeout_ms
             # This also applies after isolation has ended, for example at another member's request,
             # because the wait has already used up the timeout.
             if is_starved or now_ms < self._grace_until_ms:
-                overdue = [one for one in blocks if one[1].is_late(now_ms, timeout_ms)]
+                overdue = [pair for pair in blocks if pair[1].is_late(now_ms, timeout_ms)]
         if overdue:
             self._end_wait(blocks, overdue, now_ms, timeout_ms)
 

@@ -95,7 +95,7 @@ class HeldAcks:
             self.is_used.append(True)
         self.calls.append((record, sent, strays, numbers, failures))
         is_pending = False
-        batches = [one.batch for one in sent]
+        batches = [send.batch for send in sent]
         if strays:
             batches += stray_sends.pending(strays)
         for batch in batches:
@@ -116,8 +116,8 @@ class HeldAcks:
             while calls:
                 record, sent, strays, numbers, failures = calls[0]
                 may_have_failed = False
-                for one in sent:
-                    batch = one.batch
+                for send in sent:
+                    batch = send.batch
                     if not batch.done:
                         return
                     if batch.error is not None or batch.parts:
@@ -127,7 +127,7 @@ class HeldAcks:
                 try:
                     if may_have_failed and (errors := errors_of(sent)):
                         mark_seen(sent)
-                        bad = [one for one in errors if cause_of(one, ()) is Cause.BAD_DATA]
+                        bad = [error for error in errors if cause_of(error, ()) is Cause.BAD_DATA]
                         is_final = bool(bad) and owner.spares_retry(record)
                         self._fail(owner, record, (bad or errors)[0], is_final=is_final)
                     elif failures != self.failures and owner.take_back_if_overtaking(record):

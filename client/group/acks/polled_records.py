@@ -71,7 +71,7 @@ class ListLoop:
         reached = len(self.records) - length_hint(self._flags)
         start = max(0, reached - 1) if with_current else reached
         rest: list[object] = [*self.records[start:]]  # the application may have added other things
-        return [one for one in rest if isinstance(one, Record)]
+        return [item for item in rest if isinstance(item, Record)]
 
 
 class PolledRecords(list[Record]):

@@ -248,8 +248,9 @@ def outcome_of(fault, error, form, settings, keys, seed=None):
     loop.delays_ms = (5,)
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(loop):
         loop.install(patch)
-        if bursts := sys.modules.get("ringlog.client.consumer.handlers.bursts"):
-            patch.setattr(bursts, "monotonic_ns", lambda: loop.bench.clock_ms * 10**6)
+        for name in ("call_series", "bursts"):  # the second is the module's name in 0.14.0
+            if module := sys.modules.get(f"ringlog.client.consumer.handlers.{name}"):
+                patch.setattr(module, "monotonic_ns", lambda: loop.bench.clock_ms * 10**6)
         trial = Trial(loop, fault, error, form, keys)
         return loop.run_until_complete(trial.outcome(SETTINGS[settings]))
 

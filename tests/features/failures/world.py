@@ -56,7 +56,7 @@ def virtual_loop(partitions, seed=1):
         loop.install(patch)
         lockstep.install(patch)
         patch.setattr(
-            "ringlog.client.consumer.handlers.bursts.monotonic_ns",
+            "ringlog.client.consumer.handlers.call_series.monotonic_ns",
             lambda: loop.bench.clock_ms * 10**6,
         )
         patch.setattr("logging.Formatter.formatException", lambda *_: "")  # for speed

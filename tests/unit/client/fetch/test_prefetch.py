@@ -204,12 +204,12 @@ def test_a_retry_does_not_wait_for_its_key_in_other_partitions() -> None:
     assert place(begin(prefetch, turn)) == (0, 5)
 
 
-def test_asking_for_the_age_of_an_item_leaves_its_burst_running() -> None:
+def test_asking_for_the_age_of_an_item_leaves_its_series_running() -> None:
     prefetch = queue_of((0, 1), (0, 2))
     item = prefetch.begin_unsorted(lambda _: True, 100)
-    burst = prefetch.begin_burst(item, prefetch.burst_candidates(1), lambda _: True)
+    series = prefetch.begin_series(item, prefetch.series_candidates(1), lambda _: True)
     assert (prefetch.has_item_since(99), prefetch.has_item_since(100)) == (False, True)
-    assert [one.offset for one in burst] == [2]
+    assert [one.offset for one in series] == [2]
     prefetch.abandon(item)
     assert prefetch.has_item_since(100)
 

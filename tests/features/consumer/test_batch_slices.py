@@ -1,4 +1,4 @@
-"""A burst takes its next records in pieces, with the same guarantees as an ordinary take."""
+"""A series takes its next records in slices, with the same guarantees as an ordinary take."""
 
 import asyncio
 import threading
@@ -17,7 +17,7 @@ from ringlog.client import (
     TopicPartition,
 )
 from ringlog.client.consumer import record_decoder
-from ringlog.client.consumer.handlers import bursts, pieces, worker_threads
+from ringlog.client.consumer.handlers import call_series, slice_reader, worker_threads
 from ringlog.client.consumer.poller import Poller
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.software import COMPILER, require
@@ -31,25 +31,25 @@ PARTITIONS = [TopicPartition("t", number) for number in range(2)]
 
 
 @pytest.fixture(autouse=True)
-def in_pieces(monkeypatch):
-    """The places of the records that came in pieces, however busy the machine is."""
+def in_slices(monkeypatch):
+    """The places of the records that came in slices, however busy the machine is."""
     require(*COMPILER)
-    monkeypatch.setattr(bursts, "QUICK_NS", 10**12)
-    monkeypatch.setattr(bursts, "QUICK_ALONE_NS", 10**12)
-    monkeypatch.setattr(bursts, "PIECES_MS", 200)
-    monkeypatch.setattr(record_decoder, "PIECE_BYTES", 1_000)
-    monkeypatch.setattr(record_decoder, "RAW_PIECE_BYTES", 5_000)
-    for module in (bursts, worker_threads):
-        monkeypatch.setattr(module, "BURST_MS", 200)
+    monkeypatch.setattr(call_series, "QUICK_NS", 10**12)
+    monkeypatch.setattr(call_series, "QUICK_ALONE_NS", 10**12)
+    monkeypatch.setattr(call_series, "SERIES_WITH_SLICES_MS", 200)
+    monkeypatch.setattr(record_decoder, "SLICE_BYTES", 1_000)
+    monkeypatch.setattr(record_decoder, "RAW_SLICE_BYTES", 5_000)
+    for module in (call_series, worker_threads):
+        monkeypatch.setattr(module, "SERIES_MS", 200)
     places = []
-    take_piece = record_decoder.RecordDecoder.take_piece
+    take_slice = record_decoder.RecordDecoder.take_slice
 
     def spy(*arguments):
-        records = take_piece(*arguments)
+        records = take_slice(*arguments)
         places.extend((one.partition, one.offset) for one in records)
         return records
 
-    monkeypatch.setattr(record_decoder.RecordDecoder, "take_piece", spy)
+    monkeypatch.setattr(record_decoder.RecordDecoder, "take_slice", spy)
     yield places
     assert len(places) > RECORDS // 20
 
@@ -95,10 +95,10 @@ def test_each_record_comes_once_and_in_order(broker, parser):
 
 
 @pytest.mark.parametrize("retry_order", ["continue", "key", "block"])
-def test_only_the_failing_records_use_attempts(broker, in_pieces, retry_order):
+def test_only_the_failing_records_use_attempts(broker, in_slices, retry_order):
     def handler(_consumer, record):
-        is_due = len(failed) < 3 and len(in_pieces) > 700 * (len(failed) + 1)
-        if is_due and record.attempt == 1 and (record.partition, record.offset) in in_pieces[-9:]:
+        is_due = len(failed) < 3 and len(in_slices) > 700 * (len(failed) + 1)
+        if is_due and record.attempt == 1 and (record.partition, record.offset) in in_slices[-9:]:
             failed.append(number(record))
             raise ValueError("bad")
 
@@ -137,9 +137,9 @@ def test_an_invalid_value_is_dead_lettered(broker):
         assert [one.record.value for one in admin.list_dead_letters("t", "g")] == [b"{"]
 
 
-def test_a_seek_from_the_handler_repeats_exactly_its_records(broker, in_pieces):
+def test_a_seek_from_the_handler_repeats_exactly_its_records(broker, in_slices):
     def handler(consumer, record):
-        if not sought and len(in_pieces) > 1_000:
+        if not sought and len(in_slices) > 1_000:
             sought.append(record)
             consumer.seek("t", record.partition, record.offset - 300)
 
@@ -172,9 +172,9 @@ def test_pauses_from_another_thread_lose_and_repeat_nothing(broker):
     assert is_ordered(numbers, 2)
 
 
-def test_a_close_from_the_handler_leaves_exactly_the_rest(broker, in_pieces):
+def test_a_close_from_the_handler_leaves_exactly_the_rest(broker, in_slices):
     def handler(consumer, _record):
-        if len(in_pieces) > 1_000:
+        if len(in_slices) > 1_000:
             consumer.close()
 
     fill(broker)
@@ -185,9 +185,9 @@ def test_a_close_from_the_handler_leaves_exactly_the_rest(broker, in_pieces):
     assert {one.attempt for one in calls} == {1}
 
 
-def test_a_second_member_takes_over_without_repeats(broker, in_pieces):
+def test_a_second_member_takes_over_without_repeats(broker, in_slices):
     def handler(consumer, _record):
-        if len(in_pieces) > 1_000 and not threads:
+        if len(in_slices) > 1_000 and not threads:
             threads.append(threading.Thread(target=lambda: second.extend(work_off(broker))))
             threads[0].start()
             until(lambda: len(consumer.assignment) < 2)
@@ -200,7 +200,7 @@ def test_a_second_member_takes_over_without_repeats(broker, in_pieces):
     assert sorted(map(number, first + second)) == list(range(RECORDS))
 
 
-def test_copies_for_another_group_are_not_delivered(broker, in_pieces):
+def test_copies_for_another_group_are_not_delivered(broker, in_slices):
     def reject_some(_consumer, record):
         if record.offset < 700:
             raise RejectRecord("not yet")
@@ -209,28 +209,28 @@ def test_copies_for_another_group_are_not_delivered(broker, in_pieces):
     work_off(broker, reject_some, group_id="other")
     with Admin(broker.address) as admin:
         admin.redrive("t", "other", only_this_group=True)
-    in_pieces.clear()
+    in_slices.clear()
     assert sorted(map(number, work_off(broker))) == list(range(RECORDS))
 
 
-def test_several_workers_take_no_pieces(broker, in_pieces):
+def test_several_workers_take_no_slices(broker, in_slices):
     fill(broker)
     assert len(work_off(broker, concurrency=4, value_deserializer=None)) == RECORDS
-    assert in_pieces == []
+    assert in_slices == []
     assert len(work_off(broker, group_id="alone")) == RECORDS
 
 
-def test_no_piece_is_taken_during_a_rebalance_callback(broker, in_pieces):
+def test_no_slice_is_taken_during_a_rebalance_callback(broker, in_slices):
     """The callback may still seek."""
 
     def on_assign(partitions):
         if partitions[0].topic == "more":
-            counts.append(len(in_pieces))
+            counts.append(len(in_slices))
             until(lambda: not consumer._prefetched)
-            counts.append(len(in_pieces))
+            counts.append(len(in_slices))
 
     def handler(_record):
-        if len(in_pieces) > 1_000 and not counts and consumer._prefetched:
+        if len(in_slices) > 1_000 and not counts and consumer._prefetched:
             consumer.subscribe(["t", "more"], on_assign=on_assign)
             until(lambda: counts)
 
@@ -243,7 +243,7 @@ def test_no_piece_is_taken_during_a_rebalance_callback(broker, in_pieces):
 
 
 def test_partitions_take_turns_within_large_batches(broker, monkeypatch):
-    monkeypatch.setattr(pieces, "TURN_RECORDS", 100)
+    monkeypatch.setattr(slice_reader, "TURN_RECORDS", 100)
     fill(broker, batch_size=RECORDS)
 
     def wait_for_both_partitions(consumer, record):
@@ -306,9 +306,9 @@ def test_a_pause_while_the_handler_awaits_loses_and_repeats_nothing(broker):
     assert_each_once_and_in_order(work_off_in_a_task(broker, handler))
 
 
-def test_a_cancelled_run_leaves_exactly_the_rest(broker, in_pieces):
+def test_a_cancelled_run_leaves_exactly_the_rest(broker, in_slices):
     async def handler(_consumer, record):
-        if not cancelled and (record.partition, record.offset) in in_pieces[-9:-5]:
+        if not cancelled and (record.partition, record.offset) in in_slices[-9:-5]:
             cancelled.extend(one.cancel() for one in asyncio.all_tasks() if one.get_name() == "run")
             await asyncio.Event().wait()
 
@@ -326,9 +326,9 @@ class Interrupt(BaseException):
 
 @pytest.mark.parametrize("is_after", [False, True])
 @pytest.mark.parametrize(
-    ("owner", "name"), [(record_decoder.RecordDecoder, "take_piece"), (Poller, "queue_short_take")]
+    ("owner", "name"), [(record_decoder.RecordDecoder, "take_slice"), (Poller, "queue_short_take")]
 )
-def test_ctrl_c_during_a_piece_loses_nothing(broker, monkeypatch, owner, name, is_after):
+def test_ctrl_c_during_a_slice_loses_nothing(broker, monkeypatch, owner, name, is_after):
     original = getattr(owner, name)
     calls = count(1)
 

@@ -1,8 +1,8 @@
-"""`run` has the same effects whether or not its bursts take pieces.
+"""`run` has the same effects whether or not its worker reads slices of batches.
 
 Two groups with their own brokers go through one random script on a simulated clock. The members of
-the second never take pieces. The script names the records at which something happens. Partitions
-take turns at other points with pieces, so a script whose events affect the whole member uses one.
+the second never take slices. The script names the records at which something happens. Partitions
+take turns at other points with slices, so a script whose events affect the whole member uses one.
 """
 
 import asyncio
@@ -166,7 +166,7 @@ class Group:
         """Return the calls, in the order that `retry_order` promises.
 
         A due retry goes before the next take, so its place among the records that need not wait
-        for it depends on how many were prefetched, also between two runs without pieces.
+        for it depends on how many were prefetched, also between two runs without slices.
         """
         order = self.script.settings["retry_order"]
         sequences = defaultdict(list)
@@ -188,30 +188,30 @@ class Group:
         found = Counter(tuple(one[name] for name in names) for one in letters)
         for letter in found:
             # An invalid value is dead-lettered when it is decoded. Whether a seek back repeats that
-            # depends on how far the member had prefetched, also between two runs without pieces.
+            # depends on how far the member had prefetched, also between two runs without slices.
             if letter[-1].startswith(b"cannot deserialize"):
                 found[letter] = 1
         return found
 
 
-def play(seed, *, takes_pieces):
-    """Return the group, and the places of the records that came in pieces."""
-    in_pieces = set()
-    take_piece = record_decoder.RecordDecoder.take_piece
+def play(seed, *, takes_slices):
+    """Return the group, and the places of the records that came in slices."""
+    in_slices = set()
+    take_slice = record_decoder.RecordDecoder.take_slice
 
     def take_if_allowed(*arguments):
-        records = take_piece(*arguments) if takes_pieces else []
-        in_pieces.update((one.partition, one.offset) for one in records)
+        records = take_slice(*arguments) if takes_slices else []
+        in_slices.update((one.partition, one.offset) for one in records)
         return records
 
     with virtual_loop(2, seed) as loop, pytest.MonkeyPatch.context() as patch:
         loop.delays_ms = (1,)
-        patch.setattr(record_decoder, "PIECE_BYTES", 2_000)
-        patch.setattr(record_decoder, "RAW_PIECE_BYTES", 10_000)
-        patch.setattr(record_decoder.RecordDecoder, "take_piece", take_if_allowed)
+        patch.setattr(record_decoder, "SLICE_BYTES", 2_000)
+        patch.setattr(record_decoder, "RAW_SLICE_BYTES", 10_000)
+        patch.setattr(record_decoder.RecordDecoder, "take_slice", take_if_allowed)
         group = Group(loop, Script(seed))
         loop.run_until_complete(group.play())
-    return group, in_pieces
+    return group, in_slices
 
 
 @pytest.fixture(autouse=True)
@@ -222,15 +222,15 @@ def _quiet_log(caplog):
 
 @seeds(*range(len(EVENTS)), 433683433)  # the last one seeks while a key queue is read again
 def test_the_same_records_are_delivered_acked_and_blamed(seed):
-    group, _ = play(seed, takes_pieces=True)
-    reference, _ = play(seed, takes_pieces=False)
+    group, _ = play(seed, takes_slices=True)
+    reference, _ = play(seed, takes_slices=False)
     assert group.deliveries() == reference.deliveries()
     assert group.dead_letters() == reference.dead_letters()
 
 
-def test_every_event_happens_in_a_piece():
+def test_every_event_happens_in_a_slice():
     events = Counter()
     for seed in range(len(EVENTS)):
-        group, in_pieces = play(seed, takes_pieces=True)
-        events.update(event for place, event in group.script.events.items() if place in in_pieces)
+        group, in_slices = play(seed, takes_slices=True)
+        events.update(event for place, event in group.script.events.items() if place in in_slices)
     assert events.keys() == set(EVENTS)

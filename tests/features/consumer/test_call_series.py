@@ -1,4 +1,4 @@
-"""`run` starts quick records in bursts, with the same guarantees as for one at a time."""
+"""`run` starts quick records in series, with the same guarantees as for one at a time."""
 
 import asyncio
 import threading
@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.client import Admin, AsyncConsumer, BatchProducer, RinglogError, TopicPartition
 from ringlog.client.aio import worker_tasks
-from ringlog.client.consumer.handlers import bursts, worker_threads
+from ringlog.client.consumer.handlers import call_series, worker_threads
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.joining.rebalance_listener import Notice
 from tests.fixtures.clients import consumer_of, make_topic
@@ -17,29 +17,29 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 RECORDS = 900
 KEYS = 7
 CHOSEN = 700
-"""Where a test does something. Several workers get their first burst after 500 records."""
+"""Where a test does something. Several workers get their first series after 500 records."""
 GROUP = {"group_id": "g", "retry_backoff_ms": 10, "value_deserializer": int}
 PARTITION = TopicPartition("t", 0)
 
 
 @pytest.fixture(autouse=True)
-def burst_sizes(broker, monkeypatch):
+def series_sizes(broker, monkeypatch):
     """Fills the topic, and makes every record count as quick however busy the machine is."""
     make_topic(broker.address, "t", partitions=1)
     with BatchProducer(broker.address) as producer:
         for number in range(RECORDS):
             producer.send("t", str(number), key=str(number % KEYS))
-    monkeypatch.setattr(bursts, "QUICK_NS", 10**12)
-    monkeypatch.setattr(bursts, "QUICK_ALONE_NS", 10**12)
-    for module in (bursts, worker_threads, worker_tasks):
-        monkeypatch.setattr(module, "BURST_MS", 200)
-    sizes, begin = [], PrefetchQueue.begin_burst
+    monkeypatch.setattr(call_series, "QUICK_NS", 10**12)
+    monkeypatch.setattr(call_series, "QUICK_ALONE_NS", 10**12)
+    for module in (call_series, worker_threads, worker_tasks):
+        monkeypatch.setattr(module, "SERIES_MS", 200)
+    sizes, begin = [], PrefetchQueue.begin_series
 
     def spy(queue, entry, records, *arguments, **options):
         sizes.append(len(records))
         return begin(queue, entry, records, *arguments, **options)
 
-    monkeypatch.setattr(PrefetchQueue, "begin_burst", spy)
+    monkeypatch.setattr(PrefetchQueue, "begin_series", spy)
     return sizes
 
 
@@ -63,7 +63,7 @@ def dead_letters(broker):
 
 
 @pytest.mark.parametrize("retry_order", ["continue", "key", "block"])
-def test_only_the_failing_record_uses_attempts(broker, burst_sizes, retry_order):
+def test_only_the_failing_record_uses_attempts(broker, series_sizes, retry_order):
     calls = []
 
     def handler(_consumer, record):
@@ -72,7 +72,7 @@ def test_only_the_failing_record_uses_attempts(broker, burst_sizes, retry_order)
             raise ValueError("bad")
 
     work_off(broker, handler, max_attempts=2, retry_order=retry_order)
-    assert max(burst_sizes) > 20
+    assert max(series_sizes) > 20
     assert sorted(calls) == sorted([*((number, 1) for number in range(RECORDS)), (CHOSEN, 2)])
     assert dead_letters(broker) == [CHOSEN]
     waiting = {"continue": None, "key": CHOSEN + KEYS, "block": CHOSEN + 1}[retry_order]
@@ -98,7 +98,7 @@ def test_a_slow_record_holds_up_only_its_own_key(broker, key_deserializer):
     assert all(numbers == sorted(numbers) for numbers in by_key.values())
 
 
-def test_a_slow_task_holds_up_only_its_own_key(broker, burst_sizes):
+def test_a_slow_task_holds_up_only_its_own_key(broker, series_sizes):
     done = []
     others = {number for number in range(RECORDS) if number < CHOSEN or (number - CHOSEN) % KEYS}
 
@@ -112,7 +112,7 @@ def test_a_slow_task_holds_up_only_its_own_key(broker, burst_sizes):
         done.append(record.value)
 
     work_off_async(broker, handler, 2)
-    assert burst_sizes
+    assert series_sizes
     assert sorted(done) == list(range(RECORDS))
 
 
@@ -166,7 +166,7 @@ def test_a_seek_in_the_handler_applies_to_the_next_record(broker):
     assert done == [*range(CHOSEN + 1), RECORDS - 1]
 
 
-def test_an_exit_in_a_burst_loses_no_record(broker):
+def test_an_exit_in_a_series_loses_no_record(broker):
     done = []
 
     def handler(_consumer, record):
@@ -195,10 +195,10 @@ def test_a_cancellation_fails_only_its_own_record(broker):
     assert sorted(calls) == sorted([*((number, 1) for number in range(RECORDS)), (CHOSEN, 2)])
 
 
-def test_slow_handlers_get_no_bursts(broker, burst_sizes, monkeypatch):
-    monkeypatch.setattr(bursts, "QUICK_NS", 30_000)
+def test_slow_handlers_get_no_series(broker, series_sizes, monkeypatch):
+    monkeypatch.setattr(call_series, "QUICK_NS", 30_000)
     work_off(broker, lambda *_: threading.Event().wait(0.0002), 4)
-    assert burst_sizes == []
+    assert series_sizes == []
 
 
 def test_a_handler_that_cancels_run_is_the_last(broker):

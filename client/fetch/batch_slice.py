@@ -9,7 +9,7 @@ from ringlog.client.record import Record
 from ringlog.storage.records.lazy import LazyRecords
 
 
-class BatchPart:
+class BatchSlice:
     """`count` records of a batch, from the index `first` on. It keeps the batch."""
 
     __slots__ = ("_batch", "_count", "_first")
@@ -24,4 +24,4 @@ class BatchPart:
         return self._batch.parsed(self._first, self._count, None)
 
 
-Keys = list[bytes | None] | BatchPart
+Keys = list[bytes | None] | BatchSlice
