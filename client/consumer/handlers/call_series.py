@@ -92,7 +92,8 @@ class CallSeries:
         following = None
         slices = slices_of(item) if self._wants_slices and slices_of is not None else None
         until_ms = item.since_ms + (SERIES_MS if slices is None else SERIES_WITH_SLICES_MS)
-        if self._quick_records >= MIN_RECORDS and (records := self._choose(until_ms)):
+        may_begin = self._quick_records >= MIN_RECORDS and core.may_begin(until_ms)
+        if may_begin and (records := core.dispatcher.next_series(self._quick_records)):
             following = self._prefetched.begin_series(
                 item,
                 records,
@@ -101,18 +102,6 @@ class CallSeries:
             if slices is not None:
                 following = chain.from_iterable(chain((following,), slices))
         return chain.from_iterable(self._timed(item, following, until_ms))
-
-    def _choose(self, until_ms: int) -> list[Record]:
-        """Return an item's series, if its records are in flight and the session outlasts it."""
-        records = self._prefetched.series_candidates(self._quick_records)
-        if (
-            not records
-            or self._core.dispatcher.chooses_each_call
-            or not self._core.may_begin(until_ms)
-        ):
-            return []
-        in_flight, _ = self._core.in_flight.spans_of(records)
-        return records if len(in_flight) == len(records) else []
 
     def _timed(
         self, item: RunningRecord, following: Iterator[Record] | None, until_ms: int

@@ -198,6 +198,19 @@ class Dispatcher:
             prefetched.review()
         return call
 
+    def next_series(self, most: int) -> list[Record]:
+        """Return up to `most` records for the quick calls that follow the only running one.
+
+        They stay queued, in the order of delivery. There are none beside another handler or a
+        sorted record, whose key they might have.
+        """
+        prefetched = self._prefetched
+        if self.chooses_each_call or self._sorted.entries or prefetched.running != 1:
+            return []
+        records = prefetched.first_records(most)
+        in_flight, _ = self._in_flight.spans_of(records)
+        return records if len(in_flight) == len(records) else []
+
     def _start_call(self, now_ms: int, start: Start, free_handlers: int) -> RunningRecord | None:
         prefetched = self._prefetched
         if not self._sorted.entries:

@@ -207,7 +207,7 @@ def test_a_retry_does_not_wait_for_its_key_in_other_partitions() -> None:
 def test_asking_for_the_age_of_an_item_leaves_its_series_running() -> None:
     prefetch = queue_of((0, 1), (0, 2))
     item = prefetch.begin_unsorted(lambda _: True, 100)
-    series = prefetch.begin_series(item, prefetch.series_candidates(1), lambda _: True)
+    series = prefetch.begin_series(item, prefetch.first_records(1), lambda _: True)
     assert (prefetch.has_item_since(99), prefetch.has_item_since(100)) == (False, True)
     assert [one.offset for one in series] == [2]
     prefetch.abandon(item)
