@@ -549,7 +549,7 @@ class DeliveryFailed(ClientError):
     which records failed, and whether they may still be stored.
     """
 
-    _is_stray = False  # True if the send was outside any call of a handler
+    _is_unattributed = False  # True if the send was outside any call of a handler
 
 
 def some_of(names: Sequence[object], most: int = 12) -> str:

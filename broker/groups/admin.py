@@ -35,7 +35,7 @@ from ringlog.client.errors import (
     some_of,
 )
 from ringlog.client.group.acks.pending_outputs import UNSTORED_HINT
-from ringlog.client.group.failures.hints import FAILING_HINT, PAUSE_HINT
+from ringlog.client.group.failures.hints import FAILING_HINT, SLOWED_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
@@ -209,7 +209,7 @@ def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
     reports = (
         sorted((one, row.why, row.hint) for one, row in hanging.items())
         or sorted((one, why, UNSTORED_HINT) for one, why in heartbeats.unstored.items())
-        or sorted((one, why, PAUSE_HINT) for one, why in heartbeats.paused.items())
+        or sorted((one, why, SLOWED_HINT) for one, why in heartbeats.slowed.items())
         or sorted((one, why, FAILING_HINT) for one, why in heartbeats.failing.items())
     )
     if not reports:
@@ -287,7 +287,7 @@ def _member(
         list(member.topics),
         sets,
         heartbeats.idle_ms(member_id),
-        is_paused=member_id in heartbeats.paused,
+        is_paused=member_id in heartbeats.slowed,
         release=heartbeats.releases.get(member_id) or "",
         host=host,
         pid=pid,

@@ -24,7 +24,7 @@ from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.rights import Need
 from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized, reworded
-from ringlog.client.group.failures.hints import FAILING_HINT, PAUSE_HINT
+from ringlog.client.group.failures.hints import FAILING_HINT, SLOWED_HINT
 from ringlog.client.group_info import for_group
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import cluster as c
@@ -230,7 +230,7 @@ _PAUSE_WITHOUT_TEXT = re.compile(
 
 def _visible_why(response: ga.DescribeGroupResponse, sees: Sees) -> str:
     """Cut a member's error down to its class, unless the user could read it in a dead letter."""
-    quoting = (for_group(hint, response.group_id) for hint in (PAUSE_HINT, FAILING_HINT))
+    quoting = (for_group(hint, response.group_id) for hint in (SLOWED_HINT, FAILING_HINT))
     if response.hint not in quoting:
         return response.why
     topics = {row.topic for row in response.partitions}

@@ -30,7 +30,7 @@ class InvalidValues:
     def must_stop(self) -> bool:
         """Return True if so many records wait that decoding must pause. Call without the lock."""
         policy = self._failures.policy
-        if policy.row_records < READ_AHEAD_RECORDS:
+        if policy.streak_records < READ_AHEAD_RECORDS:
             return False
         with self._changed:
             now_ms = monotonic_ms()

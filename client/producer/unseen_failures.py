@@ -7,7 +7,7 @@ handler sent it. Its slot is then in `Batch.seen` or `Batch.seen_in_callbacks`.
 its topic, of which the program has dropped every delivery, so that it can no longer look. A
 delivery keeps its batch alive, so a weak reference to the batch tells that.
 
-A call of a handler keeps its deliveries until they are seen. So abandoned failures are *stray*.
+A call of a handler keeps its deliveries until they are seen. So no call has abandoned failures.
 While a call is running, `send` does not raise them: the refused record might be that call's work.
 
 The I/O thread adds failures, any thread takes them, and the garbage collector may report a batch
@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 from ringlog.client.errors import DeliveryFailed, RinglogError, own_copy
 from ringlog.client.producer.batching.batch import Batch
-from ringlog.client.runtime import handler_sends, stray_sends
+from ringlog.client.runtime import handler_sends, unattributed_sends
 
 
 class _Failure:
@@ -102,12 +102,12 @@ class UnseenFailures:
         return not (self._held or self._abandoned)
 
     def raise_all(self, producer: object, *, spares_running: bool = False) -> None:
-        """Raise DeliveryFailed for all unseen failures, and for the caller's own stray sends.
+        """Raise DeliveryFailed for all unseen failures, and for the caller's unattributed sends.
 
-        Another thread's flush may have raised for the stray sends, but that has not handled them.
+        Another thread's flush may have raised for those sends, but that has not handled them.
         """
         error = None if self.is_empty else self.take(spares_running=spares_running)
-        own = stray_sends.take_own(producer)
+        own = unattributed_sends.take_own(producer)
         if error is not None:
             raise error
         if own:

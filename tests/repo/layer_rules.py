@@ -292,7 +292,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/group/acks/held_acks.py": ("threading", "workers and producers' threads share it"),
     "client/outputs/writer.py": ("threading", "commits on its own thread"),
     "client/runtime/handler_sends.py": ("asyncio threading time", "a call waits for its sends"),
-    "client/runtime/stray_sends.py": ("threading", "notes which thread has sent"),
+    "client/runtime/unattributed_sends.py": ("threading", "notes which thread has sent"),
     "client/network/parent_reports.py": ("*", "a random secret names the report's file"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/systemd.py": ("socket", "notifies the service manager"),

@@ -12,7 +12,7 @@ from ringlog.client.group.acks.held_acks import MAX_HELD, Acknowledger
 from ringlog.client.group.failures.allowances import Kind
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
-from ringlog.client.runtime import handler_sends, stray_sends
+from ringlog.client.runtime import handler_sends, unattributed_sends
 from ringlog.client.runtime.handler_sends import Sent
 
 
@@ -26,7 +26,7 @@ class CallEnds:
     def __init__(self, consumer: Acknowledger, turn: Turn, scheduler: HandlerScheduler) -> None:
         self.consumer = consumer
         self._scheduler = scheduler
-        self._hits = turn.core.failures.stray_hits
+        self._overlapped = turn.core.failures.overlapped_records
         self._changed = scheduler.changed
         self._core = turn.core
         self._held = turn.core.held_acks
@@ -34,8 +34,8 @@ class CallEnds:
         """Whether each call waits for its sends, so that its worker can answer it."""
         self.on_worker_ended = handler_sends.add_worker(self)
         self._call = handler_sends.begin_call()
-        self.strays_before = [self._call.strays_before]
-        """That of the call, for the worker's loop. It is `COUNT` until there is a stray send."""
+        self.unattributed_before = [self._call.unattributed_before]
+        """That of the call, for the worker's loop. It is `COUNT` until the next such send."""
         self._failures = self._held.failures
         """The count of `HeldAcks` when the item was taken, or its last call ended."""
         assert self._call.sent is not None
@@ -50,8 +50,8 @@ class CallEnds:
         return self._scheduler.busy > 0
 
     def note_start(self) -> None:
-        """Note that a call begins, which overlaps none of the stray sends so far."""
-        self._call.strays_at_start = stray_sends.COUNT[0]
+        """Note that a call begins, which overlaps none of the unattributed sends so far."""
+        self._call.unattributed_at_start = unattributed_sends.COUNT[0]
 
     def on_job_taken(self) -> None:
         """Forget the failures so far, or a retry would seem to have overtaken itself.
@@ -60,18 +60,18 @@ class CallEnds:
         """
         self._failures = self._held.failures
 
-    def _pass_strays(self, count: int) -> None:
-        """Let no later call wait for the first `count` stray sends."""
-        self.strays_before[0] = self._call.strays_before = count
+    def _pass_unattributed(self, count: int) -> None:
+        """Let no later call wait for the first `count` unattributed sends."""
+        self.unattributed_before[0] = self._call.unattributed_before = count
 
     def wait(self, record: Record, done: object) -> object:
         """Wait for what must end before the record is answered. Return the handler's result."""
         if done is not None and isinstance(done, concurrent.futures.Future):
             done = done.result()
         if self._must_confirm(record):
-            count = stray_sends.COUNT[0]
+            count = unattributed_sends.COUNT[0]
             handler_sends.confirm()
-            self._pass_strays(count)
+            self._pass_unattributed(count)
         while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
             batch.wait(None, told=True, again=True)
         return done
@@ -91,9 +91,9 @@ class CallEnds:
         if isinstance(done, concurrent.futures.Future | asyncio.Future):
             done = await asyncio.wrap_future(done)
         if self._must_confirm(record):
-            count = stray_sends.COUNT[0]
+            count = unattributed_sends.COUNT[0]
             await handler_sends.confirm_async()
-            self._pass_strays(count)
+            self._pass_unattributed(count)
         while len(self._held.calls) >= MAX_HELD and (batch := self._held.oldest_pending()):
             await handler_sends.completion_of(batch)
         return done
@@ -101,25 +101,26 @@ class CallEnds:
     def _must_confirm(self, record: Record) -> bool:
         """Return True if the failure policy needs the outcome of this call before the next."""
         core = self._core
-        is_watched = core.pacing.is_active or self._hits.is_suspect(record)
+        is_watched = core.pacing.is_active or self._overlapped.is_suspect(record)
         return record.attempt > 1 or self._holds_none or is_watched
 
     def ack(self, record: Record) -> bool:
         """Ack a successful call's record once its sends are stored. False means too late."""
         failures = self._failures
-        count = stray_sends.COUNT[0]  # first, so that a send in between is left to the next call
-        strays = stray_sends.since(self._call.strays_before)
+        # The count is read first, so that a send between these two lines is left to the next call.
+        count = unattributed_sends.COUNT[0]
+        unattributed = unattributed_sends.since(self._call.unattributed_before)
         numbers = self._call.overlapped(count)
         sent = self._end_call()
         core = self._core
-        if self._hits.is_suspect(record):
+        if self._overlapped.is_suspect(record):
             with self._changed:
-                self._hits.on_tried(record)
+                self._overlapped.on_tried(record)
         has_new_failure = failures != self._failures
         if self._holds_none:
             return self.consumer.ack(record)
-        if not (sent or strays or self._held.calls or has_new_failure):
-            self._pass_strays(count)
+        if not (sent or unattributed or self._held.calls or has_new_failure):
+            self._pass_unattributed(count)
             return self.consumer.ack(record)
         for one in sent:
             if one.batch.seen:
@@ -129,8 +130,8 @@ class CallEnds:
         # must raise in the producer.
         is_open = core.in_flight.is_still_open(record)
         if is_open:
-            self._pass_strays(count)
-            self._held.hold(self, without_value(record), sent, strays, numbers, failures)
+            self._pass_unattributed(count)
+            self._held.hold(self, without_value(record), sent, unattributed, numbers, failures)
         return is_open
 
     def spares_retry(self, record: Record) -> bool:
@@ -168,7 +169,7 @@ class CallEnds:
         sent = call.sent or []
         call.sent = None
         self._call = handler_sends.begin_call()
-        self._call.strays_before = call.strays_before
+        self._call.unattributed_before = call.unattributed_before
         if sent is self.first_sends:
             sent = sent.copy()
             self.first_sends[:] = [None]  # type: ignore[list-item]  # it must keep no delivery

@@ -8,8 +8,8 @@ record fails, no later record of its key has been acked. Those are then taken ba
 group delivers them again after the retry. If the record's output was refused as bad data, the retry
 would very likely fail too. So it is dead-lettered at once, and those calls are not repeated.
 
-A call also waits for other threads' sends (see `stray_sends`). If the program does not handle the
-failure of such a send in time, the records whose calls overlapped it are nacked with a *hit*.
+A call also waits for other threads' sends (see `unattributed_sends`). If such a send fails, and the
+program does not handle that in time, the records whose calls overlapped it are nacked.
 """
 
 import threading
@@ -22,9 +22,9 @@ from ringlog.client.group.failure_reasons import Reason
 from ringlog.client.group.failures.causes import Cause, cause_of
 from ringlog.client.health import Health
 from ringlog.client.record import Record
-from ringlog.client.runtime import stray_sends
+from ringlog.client.runtime import unattributed_sends
 from ringlog.client.runtime.handler_sends import Batch, Sent, errors_of, mark_seen, pending
-from ringlog.client.runtime.stray_sends import Strays
+from ringlog.client.runtime.unattributed_sends import BatchSends
 
 MAX_HELD = 10_000
 """With so many held calls, the workers wait. That bounds the calls that a crash repeats."""
@@ -68,8 +68,8 @@ class HeldAcks:
     """
 
     def __init__(self) -> None:
-        self.calls: deque[tuple[Record, list[Sent], list[Strays], range, int]] = deque()
-        """Each with the stray sends' numbers that it overlapped, and `failures` from before it."""
+        self.calls: deque[tuple[Record, list[Sent], list[BatchSends], range, int]] = deque()
+        """Each with the numbers of the sends that it overlapped, and `failures` from before it."""
         self.failures = 0
         """The number of calls that have failed while they were held."""
         self.failing: Record | None = None
@@ -86,18 +86,18 @@ class HeldAcks:
         owner: Owner,
         record: Record,
         sent: list[Sent],
-        strays: list[Strays],
+        unattributed: list[BatchSends],
         numbers: range,
         failures: int,
     ) -> None:
         """Answer a record once its deliveries, and the calls before it, have ended."""
         if not self.is_used:
             self.is_used.append(True)
-        self.calls.append((record, sent, strays, numbers, failures))
+        self.calls.append((record, sent, unattributed, numbers, failures))
         is_pending = False
         batches = [send.batch for send in sent]
-        if strays:
-            batches += stray_sends.pending(strays)
+        if unattributed:
+            batches += unattributed_sends.pending(unattributed)
         for batch in batches:
             if batch not in self._watched:
                 self._watched.add(batch)
@@ -114,7 +114,7 @@ class HeldAcks:
         ack = owner.consumer.ack
         with self._releasing:
             while calls:
-                record, sent, strays, numbers, failures = calls[0]
+                record, sent, unattributed, numbers, failures = calls[0]
                 may_have_failed = False
                 for send in sent:
                     batch = send.batch
@@ -122,7 +122,7 @@ class HeldAcks:
                         return
                     if batch.error is not None or batch.parts:
                         may_have_failed = True
-                if strays and self._must_wait(owner, strays, numbers):
+                if unattributed and self._must_wait(owner, unattributed, numbers):
                     return
                 try:
                     if may_have_failed and (errors := errors_of(sent)):
@@ -132,8 +132,10 @@ class HeldAcks:
                         self._fail(owner, record, (bad or errors)[0], is_final=is_final)
                     elif failures != self.failures and owner.take_back_if_overtaking(record):
                         pass
-                    elif strays and (hit := stray_sends.hit(strays, numbers)):
-                        self._fail(owner, record, hit, is_final=False)
+                    elif unattributed and (
+                        other := unattributed_sends.overlap_error(unattributed, numbers)
+                    ):
+                        self._fail(owner, record, other, is_final=False)
                     else:
                         ack(record)
                 finally:
@@ -141,12 +143,12 @@ class HeldAcks:
                     # Only now, because a worker that finds the queue empty acks at once.
                     calls.popleft()
 
-    def _must_wait(self, owner: Owner, strays: list[Strays], numbers: range) -> bool:
-        if stray_sends.pending(strays):
+    def _must_wait(self, owner: Owner, unattributed: list[BatchSends], numbers: range) -> bool:
+        if unattributed_sends.pending(unattributed):
             return True
-        is_undecided = stray_sends.is_undecided(strays, numbers)
+        is_undecided = unattributed_sends.is_undecided(unattributed, numbers)
         if is_undecided and not self._has_timer:  # no batch will call `_release` for this
-            timer = threading.Timer(stray_sends.CHECK_S, self._on_timer, (owner,))
+            timer = threading.Timer(unattributed_sends.CHECK_S, self._on_timer, (owner,))
             timer.daemon = True
             try:
                 timer.start()
@@ -171,10 +173,10 @@ class HeldAcks:
     def oldest_pending(self) -> Batch | None:
         """Return the batch that the oldest call waits for."""
         try:
-            _, sent, strays, *_ = self.calls[0]
+            _, sent, unattributed, *_ = self.calls[0]
         except IndexError:
             return None
-        return next(iter(pending(sent, strays)), None)
+        return next(iter(pending(sent, unattributed)), None)
 
     def health(self, now_ms: int) -> Health | None:
         """Report a wait that has lasted for `SLOW_MS`, with its monotonic start."""

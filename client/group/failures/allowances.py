@@ -55,13 +55,13 @@ def allowances_for(max_pause_ms: int | None, *, is_job: bool) -> dict[Kind, Allo
     return table
 
 
-class Row(msgspec.Struct):
+class Streak(msgspec.Struct):
     """The failures since the last success."""
 
     since_ms: int
     last_ms: int
     records: int = 0
-    """How many records count as having failed in this row."""
+    """How many records count as having failed in this streak."""
     dead: int = 0
     """How many of them are dead letters."""
     tested: int = 0

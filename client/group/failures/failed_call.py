@@ -83,8 +83,8 @@ class FailingRecord(msgspec.Struct):
     """A record that has failed, and is neither acked nor a dead letter."""
 
     first_ms: int
-    row: object
-    """The latest row of failures that has counted it."""
+    streak: object
+    """The latest streak of failures that has counted it."""
     has_seen_success: bool = False
     """Whether another call has succeeded between two of its failures."""
     last_ms: int = 0

@@ -1,6 +1,6 @@
 """Log a consumer's failures and dead letters, so that error trackers report them.
 
-An entry is noted under the consumer's lock, where the failure's verdict is known. The thread that
+An entry is noted under the consumer's lock, where the failure's outcome is known. The thread that
 caused it takes it before releasing the lock, and writes it afterwards. That way a tracker sees the
 handler's own scope, and a slow log handler, such as one that sends mail, delays no heartbeat.
 """
@@ -13,8 +13,8 @@ from typing import NamedTuple
 from ringlog.client.group.failure_reasons import sendable
 from ringlog.client.group.failures.causes import OUTAGES, Cause, signature_of
 from ringlog.client.group.failures.failed_call import FailedCall, Source, is_last_attempt
-from ringlog.client.group.failures.hints import PAUSE_HINT
-from ringlog.client.group.failures.policy import Action, Verdict
+from ringlog.client.group.failures.hints import SLOWED_HINT
+from ringlog.client.group.failures.policy import Action, Outcome
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 from ringlog.client.runtime.log_throttle import LogThrottle
@@ -57,16 +57,16 @@ class FailureLog:
         self._window_end_ms: int | None = None
 
     def note(
-        self, call: FailedCall, verdict: Verdict, settings: GroupSettings, now_ms: int
+        self, call: FailedCall, outcome: Outcome, settings: GroupSettings, now_ms: int
     ) -> None:
         """Note any failure."""
         record = call.records[0]
         is_final = call.cause is Cause.REJECTED or is_last_attempt(record, settings)
-        if verdict.action is Action.SPLIT:
+        if outcome.action is Action.SPLIT:
             if self._throttle.count(type(call.error), now_ms):
                 text = "a batch of %d records failed, and is tried again: %r"
                 self._entries.append(Entry(logging.INFO, text, (len(call.records), call.error)))
-        elif verdict.action is Action.ATTEMPT and is_final and settings.max_attempts:
+        elif outcome.action is Action.ATTEMPT and is_final and settings.max_attempts:
             self._note_dead_letter(call, settings)
         else:
             self.note_retry(call, now_ms)
@@ -116,7 +116,7 @@ class FailureLog:
         """Note that the consumer has slowed down."""
         if self._throttle.count(None, now_ms):
             self._entries.append(
-                Entry(logging.WARNING, "this consumer has %s; %s", (why, PAUSE_HINT))
+                Entry(logging.WARNING, "this consumer has %s; %s", (why, SLOWED_HINT))
             )
 
     def take(self) -> list[Entry]:

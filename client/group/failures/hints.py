@@ -1,6 +1,6 @@
 """What an operator is told to do about a member whose calls fail. The broker reports it too."""
 
-PAUSE_HINT = (
+SLOWED_HINT = (
     "check what the handler depends on; the records wait without using attempts, and the consumer "
     "speeds up by itself when a call succeeds. If instead the records are bad, raise RejectRecord "
     "for them, or repeat ringlog group resume GROUP until they are dead letters. Set max_pause_ms "

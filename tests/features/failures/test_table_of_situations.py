@@ -8,7 +8,7 @@ import re
 import pytest
 
 from ringlog.client import EndNotReached, Record
-from ringlog.client.group.config import PauseConfig
+from ringlog.client.group.config import WaitingConfig
 from ringlog.client.group.failures.causes import diagnose
 from ringlog.client.group.failures.failed_call import FailedCall, Source
 from ringlog.client.group.failures.policy import Action, FailurePolicy
@@ -65,7 +65,7 @@ def until_job_ends():
 
 def until_given_up(error):
     """Ask the policy alone, since a consumer's heartbeats make a day slow even on virtual time."""
-    policy = FailurePolicy(PauseConfig(waits_for_outages=True))
+    policy = FailurePolicy(WaitingConfig(waits_for_outages=True))
     settings = GroupSettings(max_attempts=4, retry_backoff_ms=500, retry_backoff_max_ms=30_000)
     cause, response = diagnose(error, ())
     call = FailedCall([Record("t", 0, 0)], Source.HANDLER, cause, "", response=response, key=b"k")

@@ -25,7 +25,7 @@ from ringlog.client import (
 )
 from ringlog.client.group.acks import held_acks
 from ringlog.client.group.failures import causes
-from ringlog.client.runtime import stray_sends
+from ringlog.client.runtime import unattributed_sends
 from ringlog.idempotency import MemoryStore, idempotent
 from ringlog.tools.launch.broker_process import BrokerProcess
 from tests.fixtures.broker import InProcessBroker
@@ -193,7 +193,7 @@ def run_as(form, broker, handle, **settings):
 
 @pytest.fixture
 def short_grace(monkeypatch):
-    monkeypatch.setattr(stray_sends, "GRACE_S", 0.2)
+    monkeypatch.setattr(unattributed_sends, "GRACE_S", 0.2)
 
 
 def assert_repeats(form, broker, admin, producer, send):

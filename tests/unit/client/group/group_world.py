@@ -8,7 +8,7 @@ from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
 from ringlog.client.fetch.requests import LeaderRequest
-from ringlog.client.group.config import PauseConfig
+from ringlog.client.group.config import WaitingConfig
 from ringlog.client.group.joining.coordinator_client import CoordinatorRequest
 from ringlog.client.group.joining.membership import Member
 from ringlog.client.group.joining.rebalance_listener import Notice
@@ -38,7 +38,7 @@ class Client:
     """One simulated consumer: its group core, fetchers and prefetch queue."""
 
     def __init__(
-        self, world: GroupWorld, reset_ms: int = EARLIEST, pause: PauseConfig | None = None
+        self, world: GroupWorld, reset_ms: int = EARLIEST, waiting: WaitingConfig | None = None
     ) -> None:
         self.world = world
         rng = random.Random(1)
@@ -58,7 +58,7 @@ class Client:
             self.ranges,
             reset_ms=reset_ms,
             request_timeout_ms=3_000,
-            pause=pause,
+            waiting=waiting,
         )
         lock = contextlib.nullcontext()
         self.sources = [RecordDecoder(one, lock, None, None) for one in (self.ranges, self.fetcher)]

@@ -6,11 +6,11 @@ from typing import cast
 from ringlog.client.consumer.handlers.scheduler import HandlerScheduler, IdleSemaphore
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.acks.held_acks import HeldAcks
-from ringlog.client.group.config import PauseConfig
+from ringlog.client.group.config import WaitingConfig
 from ringlog.client.group.dispatch.dispatcher import Dispatcher
 from ringlog.client.group.failures.failure_log import FailureLog
+from ringlog.client.group.failures.overlapped_records import OverlappedRecords
 from ringlog.client.group.failures.policy import FailurePolicy
-from ringlog.client.group.failures.stray_hits import StrayHits
 from ringlog.client.group.leases import LeaseBacklog
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import ProcessingLimits
@@ -62,7 +62,7 @@ class PrefetchedRecords:
             held_acks=HeldAcks(),
             failures=SimpleNamespace(
                 log=FailureLog(),
-                stray_hits=StrayHits(),
+                overlapped_records=OverlappedRecords(),
                 policy=SimpleNamespace(is_waiting=lambda _partition, _offset: False),
             ),
             review_busy_keys=lambda: None,
@@ -94,7 +94,7 @@ class PrefetchedRecords:
             may_start=lambda _now_ms, _calls: True,
             on_started=lambda _now_ms: None,
         )
-        policy = FailurePolicy(PauseConfig())
+        policy = FailurePolicy(WaitingConfig())
         core.dispatcher = Dispatcher(
             core.member,
             self.prefetched,

@@ -3,10 +3,11 @@
 A thread pool does not pass on the handler's context, so its sends look like those of any other
 thread. An ack therefore waits for every such send from before the end of its call.
 
-A stray send that fails blames no record. It is *handled* once its delivery has given the error to
-the program, outside a callback, or a `flush` or `close` of its sender has raised it. Otherwise it
-*hits*, after `GRACE_S`, the records whose calls it overlapped (see `failures.stray_hits`). A call
-overlaps the sends whose numbers are in the range from `COUNT` at its start to `COUNT` at its end.
+Such a send is *unattributed*, and its failure blames no record. The failure is *handled* once its
+delivery has given the error to the program, outside a callback, or a `flush` or `close` of its
+sender has raised it. Otherwise, after `GRACE_S`, the calls that overlapped it fail (see
+`client.group.failures.overlapped_records`). A call overlaps the sends whose numbers are in the
+range from `COUNT` at its start to `COUNT` at its end.
 
 Sends are kept by batch and numbered, so that their cost does not depend on the number of workers.
 Any thread may call these functions.
@@ -25,7 +26,7 @@ GRACE_S = 5.0
 CHECK_S = 0.01
 """How often a waiting ack looks whether a failure has been handled."""
 MAX_FAILED = 256
-"""The number of failed batches that are remembered. A single failure is enough to hit a call."""
+"""The number of failed batches that are remembered. A single failure is enough to fail a call."""
 ALL = range(sys.maxsize)
 
 _HINT = (
@@ -43,10 +44,10 @@ class Batch(Protocol):
     done: bool
     error: RinglogError | None
     seen: set[int]
-    stray_slots: dict[int, tuple[object, int]] | None
-    """The `slots` of its open `Strays`, to which the compiled `send` adds by itself."""
-    last_stray: int
-    """The number of its latest stray send."""
+    unattributed_slots: dict[int, tuple[object, int]] | None
+    """The `slots` of its open `BatchSends`, to which the compiled `send` adds by itself."""
+    last_unattributed: int
+    """The number of its latest unattributed send."""
 
     @property
     def parts(self) -> Sized:
@@ -62,8 +63,8 @@ class Batch(Protocol):
         """Run `callback` when it has completed."""
 
 
-class Strays:
-    """The stray sends in one batch."""
+class BatchSends:
+    """The unattributed sends in one batch."""
 
     __slots__ = ("_errors", "_failed_s", "_last", "batch", "producer", "seen", "slots", "thread")
 
@@ -83,7 +84,7 @@ class Strays:
     def last(self) -> int:
         """The number of the latest send."""
         batch = self.batch
-        return self._last if batch is None else batch.last_stray
+        return self._last if batch is None else batch.last_unattributed
 
     @property
     def is_in_grace(self) -> bool:
@@ -102,8 +103,8 @@ class Strays:
 
     def retire(self, batch: Batch) -> None:
         """Keep only the errors of the batch, which has completed."""
-        batch.stray_slots = None  # first, so that a send that comes too late notices it
-        self._last = batch.last_stray
+        batch.unattributed_slots = None  # first, so that a send that comes too late notices it
+        self._last = batch.last_unattributed
         if batch.error is not None or batch.parts:
             self._failed_s = monotonic()
             for slot in self.slots.copy():
@@ -116,10 +117,10 @@ class Strays:
 
 
 COUNT = [0]
-"""The number of stray sends so far. It is a list, so that the workers' loops can keep it."""
+"""The number of unattributed sends so far. It is a list, so that the workers' loops can keep it."""
 
-_open: dict[Batch, Strays] = {}
-_failed: dict[Strays, None] = {}
+_open: dict[Batch, BatchSends] = {}
+_failed: dict[BatchSends, None] = {}
 _prune_at = 0
 
 
@@ -133,36 +134,36 @@ def sender() -> object:
 
 
 def note(batch: Batch, index: int, producer: object) -> None:
-    """Note a stray send."""
-    strays = _open.get(batch) or _add(batch, producer)
-    batch.stray_slots = strays.slots
-    strays.slots[index] = sender(), COUNT[0]
+    """Note an unattributed send."""
+    sends = _open.get(batch) or _add(batch, producer)
+    batch.unattributed_slots = sends.slots
+    sends.slots[index] = sender(), COUNT[0]
     COUNT[0] += 1  # atomic section, with the next line (see `client.producer.batching.batch`)
-    batch.last_stray = COUNT[0]
+    batch.last_unattributed = COUNT[0]
     if batch.done:  # another thread may have retired it without this slot
-        strays.retire(batch)
+        sends.retire(batch)
 
 
-def _add(batch: Batch, producer: object) -> Strays:
+def _add(batch: Batch, producer: object) -> BatchSends:
     global _prune_at  # noqa: PLW0603 the process has one list
     if len(_open) >= _prune_at:
         _prune()
         _prune_at = 2 * len(_open)
-    return _open.setdefault(batch, Strays(batch, producer))
+    return _open.setdefault(batch, BatchSends(batch, producer))
 
 
 def _prune() -> None:
-    for batch, strays in _open.copy().items():
+    for batch, sends in _open.copy().items():
         if batch.done:
-            strays.retire(batch)
-    for strays in _failed.copy():
-        if strays.is_in_grace and not strays.unhandled():
-            _failed.pop(strays, None)
-    for strays in list(_failed)[:-MAX_FAILED]:
-        _failed.pop(strays, None)
+            sends.retire(batch)
+    for sends in _failed.copy():
+        if sends.is_in_grace and not sends.unhandled():
+            _failed.pop(sends, None)
+    for sends in list(_failed)[:-MAX_FAILED]:
+        _failed.pop(sends, None)
 
 
-def since(count: int) -> list[Strays]:
+def since(count: int) -> list[BatchSends]:
     """Return the open and the failed sends that were made after `COUNT` had that value."""
     if count == COUNT[0]:
         return []
@@ -170,44 +171,44 @@ def since(count: int) -> list[Strays]:
     return [one for one in (*_open.copy().values(), *_failed.copy()) if one.last > count]
 
 
-def pending(strays: list[Strays]) -> list[Batch]:
+def pending(sends: list[BatchSends]) -> list[Batch]:
     """Return the batches that have not completed."""
-    batches = (one.batch for one in strays)
+    batches = (one.batch for one in sends)
     return [batch for batch in batches if batch is not None and not batch.done]
 
 
-def is_undecided(strays: list[Strays], numbers: range) -> bool:
+def is_undecided(sends: list[BatchSends], numbers: range) -> bool:
     """Return True if the program still has time to handle a failure among these sends."""
-    return any(one.unhandled(numbers) and one.is_in_grace for one in strays)
+    return any(one.unhandled(numbers) and one.is_in_grace for one in sends)
 
 
-def hit(strays: list[Strays], numbers: range) -> DeliveryFailed | None:
+def overlap_error(sends: list[BatchSends], numbers: range) -> DeliveryFailed | None:
     """Return the error for a call that overlapped these sends, if a failure is not handled."""
-    for one in strays:
+    for one in sends:
         for last in one.unhandled(numbers).values():
             error = DeliveryFailed(
                 "a send outside any call of the handler has failed, and may be the work of this "
                 f"record: {last.cause}",
                 hint=_HINT,
             )
-            error._is_stray = True  # noqa: SLF001 not for users
+            error._is_unattributed = True  # noqa: SLF001 not for users
             error.__cause__ = own_copy(last)
             return error
     return None
 
 
-def is_hit(error: object) -> bool:
-    """Return True for an error from `hit`."""
-    return isinstance(error, DeliveryFailed) and error._is_stray  # noqa: SLF001 as above
+def is_overlap_error(error: object) -> bool:
+    """Return True for an error from `overlap_error`."""
+    return isinstance(error, DeliveryFailed) and error._is_unattributed  # noqa: SLF001 as above
 
 
 def take_own(producer: object) -> list[RinglogError]:
     """Return the errors of the caller's own sends with a producer, which then count as handled."""
     errors = []
-    for strays in since(0):
-        if strays.producer() is producer:
-            for slot, error in strays.unhandled().items():
-                if strays.slots[slot][0] == sender():
-                    strays.seen.add(slot)
+    for sends in since(0):
+        if sends.producer() is producer:
+            for slot, error in sends.unhandled().items():
+                if sends.slots[slot][0] == sender():
+                    sends.seen.add(slot)
                     errors.append(error)
     return errors

@@ -1,23 +1,23 @@
 """Find the record, if there is one, whose work in another thread makes a send fail.
 
-A record is *hit* if its call overlapped a stray send whose failure the program has not handled (see
-`client.runtime.stray_sends`). That proves nothing against it.
+A record is *overlapped* if its call ran during an unattributed send whose failure the program has
+not handled (see `client.runtime.unattributed_sends`). That proves nothing against it.
 
-    hit                                    the record
+    overlap                                the record
     first                                  is delivered again, without an attempt
     second                                 likewise, and is a suspect, which is tried alone
     while it is alone, and from then on    fails, and the failure policy judges the send's error
 
-While there are suspects, `run` makes one call at a time. A batch that is hit a second time goes to
-the failure policy, which splits it. The caller holds the consumer's lock.
+While there are suspects, `run` makes one call at a time. A batch that is overlapped a second time
+goes to the failure policy, which splits it. The caller holds the consumer's lock.
 """
 
 from itertools import islice
 
 from ringlog.client.group.failures.failed_call import FailedCall
-from ringlog.client.group.failures.policy import Action, Verdict
+from ringlog.client.group.failures.policy import Action, Outcome
 from ringlog.client.record import Record
-from ringlog.client.runtime.stray_sends import is_hit
+from ringlog.client.runtime.unattributed_sends import is_overlap_error
 
 MAX_REMEMBERED = 100_000
 """The records of the largest batch."""
@@ -27,8 +27,8 @@ SUSPECT_WAIT_MS = 5_000
 _Place = tuple[str, int, int]
 
 
-class StrayHits:
-    """The records of one member that have been hit."""
+class OverlappedRecords:
+    """The records of one member that have been overlapped."""
 
     def __init__(self) -> None:
         self.suspects: set[_Place] = set()
@@ -39,9 +39,9 @@ class StrayHits:
         """Return True if the record is being tried alone. This needs no lock."""
         return bool(self.suspects) and _place_of(record) in self.suspects
 
-    def verdict(self, call: FailedCall) -> Verdict | None:
-        """Return the verdict on a hit that blames no record, or None to ask the failure policy."""
-        if not is_hit(call.error):
+    def outcome(self, call: FailedCall) -> Outcome | None:
+        """Return the outcome of an overlap that blames no record, or None to ask the policy."""
+        if not is_overlap_error(call.error):
             return None
         first = _place_of(call.records[0])
         if first not in self._has_failed_alone:
@@ -55,7 +55,7 @@ class StrayHits:
         else:
             self.suspects.add(first)
             self._until_ms = None
-        return Verdict(Action.WAIT if call.is_alone else Action.REPEAT, 0)
+        return Outcome(Action.WAIT if call.is_alone else Action.REPEAT, 0)
 
     def on_tried(self, record: Record) -> None:
         """Note that a suspect's call has been answered."""
