@@ -15,7 +15,7 @@ would multiply the cost of quick calls, and they soon empty the queue anyway. So
 has failed, or there is a priority or a rate, they get their records in the order of delivery.
 
 A loop of the application always gets its records in that order, because it may commit offsets. It
-only asks whether retries may be among them.
+asks how many it may take, and whether retries may be among them.
 
 The dispatcher does no I/O. The caller holds the consumer's lock.
 """
@@ -342,13 +342,28 @@ class Dispatcher:
             self._on_chosen(entry, source)
         return sorted(records, key=self._in_flight.delivery_order)
 
-    # -- Retries that are not prefetched yet -------------------------------------------------
+    # -- Loops of the application ------------------------------------------------------------
+
+    @property
+    def paces_loop(self) -> bool:
+        """Whether each take of a poll or an iteration counts as a call. This needs no lock."""
+        return not self._pacing.has_handlers and self._pacing.is_delaying
+
+    def records_for_loop(self, most: int, now_ms: int, *, has_records: bool) -> int:
+        """Return how many records a loop may take. During a gap or under a rate, that is one."""
+        if self._pacing.delays_loop:
+            self._pacing.refresh(now_ms)  # an ack of the last record may have ended the gap
+        if not self._pacing.delays_loop:
+            return most
+        return int(has_records and self._pacing.may_start(now_ms))
 
     def holds_back_retries(self, now_ms: int) -> bool:
         """Return True if a loop of the application must take first deliveries before retries."""
         if self._pacing.has_handlers or self._quarter_room(self._source(), now_ms):
             return False
         return bool(self._prefetched) or self._fetcher.has_records
+
+    # -- Retries that are not prefetched yet -------------------------------------------------
 
     def waiting_to_read(self, partition: tuple[str, int]) -> int:
         """Return how many of a partition's waiting records may be on their way to the queue.

@@ -1,8 +1,7 @@
 """Apply the gap and the rate to a consumer's calls.
 
 This decides when the next call starts, and `client.group.dispatch.dispatcher` decides which record
-it gets. A loop of the application gets one record at a time meanwhile. The caller holds the
-consumer's lock.
+it gets. The caller holds the consumer's lock.
 """
 
 from typing import Protocol
@@ -115,13 +114,6 @@ class Pacing:
         if self.has_handlers or not self.is_delaying:
             return False
         return self.opens_ms > 0 or bool(self._core.member.group_settings.rate)
-
-    def limit_take(self, most: int, now_ms: int, *, has_records: bool) -> int:
-        """Return how many of `most` records a loop may take now."""
-        self.refresh(now_ms)
-        if not self.delays_loop:
-            return most
-        return int(has_records and self.may_start(now_ms))
 
     # -- Handlers ----------------------------------------------------------------------------
 

@@ -64,8 +64,9 @@ def mock_group(world):
     group.has_events = group.is_idle = False
     group.core = SimpleNamespace(
         in_flight=InFlightRecords(),
-        pacing=SimpleNamespace(is_delaying=False, delays_loop=False, has_handlers=False),
+        pacing=SimpleNamespace(is_delaying=False, delays_loop=False),
         dispatcher=SimpleNamespace(
+            paces_loop=False,
             holds_back_retries=lambda _now_ms: False,
             prefetching=SimpleNamespace(missing_partition=lambda: None),
         ),
