@@ -156,7 +156,7 @@ class OutputWriter:
         now_ms = monotonic_ms()
         cause = failure.error.cause
         waited_ms = self.queue.waited_ms(now_ms)
-        if self._is_job and waited_ms >= self._group.core.failures.policy.hour_ms:
+        if self._is_job and waited_ms >= self._group.core.policy.hour_ms:
             raise EndNotReached(
                 f"no output could be stored within max_pause_ms: {cause}",
                 hint="the remaining records stay in the group, so run the job again",

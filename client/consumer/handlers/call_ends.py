@@ -141,7 +141,7 @@ class CallEnds:
         if settings.dead_letter_topic == "":
             return False
         with self._changed:
-            if self._core.failures.policy.is_spent(Kind.BAD_DATA, monotonic_ms()):
+            if self._core.policy.is_spent(Kind.BAD_DATA, monotonic_ms()):
                 return False
         order = settings.retry_order
         is_ordered = order == "block" or (order == "key" and record.key is not None)

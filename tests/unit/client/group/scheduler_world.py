@@ -63,8 +63,8 @@ class PrefetchedRecords:
             failures=SimpleNamespace(
                 log=FailureLog(),
                 overlapped_records=OverlappedRecords(),
-                policy=SimpleNamespace(is_waiting=lambda _partition, _offset: False),
             ),
+            policy=SimpleNamespace(is_waiting=lambda _partition, _offset: False),
             review_busy_keys=lambda: None,
             grants=SimpleNamespace(review_postponed=lambda _now_ms: None),
             backlog=LeaseBacklog(),
