@@ -76,7 +76,7 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm, windows-latest, macos-latest] # Linux: glibc and musl
     steps:
       - uses: actions/checkout@v5
-      - run: pipx run cibuildwheel==4.3.5
+      - run: pipx run cibuildwheel==4.4.0
       - uses: actions/upload-artifact@v4
         with:
           name: wheels-${{ matrix.runner }}
