@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client.admin.sync import Admin
+from ringlog.tools.cli import main
 from ringlog.tools.launch.cluster_command import ClusterRun
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import is_free
@@ -138,6 +139,46 @@ def test_printed_steps_work_and_the_console_serves(tmp_path, zookeeper):
         run.process.terminate()
         assert "broker 1 died: signal 9" in run.end()[1]
     assert is_free(int(url.rstrip("/").rpartition(":")[2]))
+
+
+def metrics_urls(run: Run) -> list[str]:
+    return re.findall(r"^metrics of broker \d+ (.*)", run.text, re.MULTILINE)
+
+
+def test_every_broker_serves_metrics_and_takes_no_port_nearby(tmp_path, zookeeper):
+    base = free_base_port(2)
+    options = ["--brokers", "2", "--base-port", str(base), "--zookeeper", zookeeper.hosts]
+    with script(tmp_path, *options) as run:
+        run.wait_until_it_serves()
+        urls = metrics_urls(run)
+        assert len(set(urls)) == 2
+        for url in urls:
+            assert url.startswith("http://127.0.0.1:")
+            with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as page:
+                assert b"ringlog_partitions_leaderless" in page.read()
+        taken = [port - base for port in range(base, base + 30) if not is_free(port)]
+        assert taken == [0, 1, 10, 11]
+
+
+def test_a_cluster_with_keys_serves_metrics_only_on_a_port_that_was_asked_for(tmp_path, zookeeper):
+    assert main(["keys", "init", str(tmp_path / "keys")]) == 0
+    base = free_base_port(1)
+    options = ["--brokers", "1", "--base-port", str(base), "--zookeeper", zookeeper.hosts]
+    options += ["--broker-key", str(tmp_path / "keys/broker.key")]
+    with script(tmp_path / "cluster", *options) as run:
+        run.wait_until_it_serves()
+        assert "metrics" not in run.text.replace(str(tmp_path), "")
+    options += ["--metrics-port", str(base + 5)]
+    with (
+        socket.create_server(("127.0.0.1", base + 5)),
+        script(tmp_path / "cluster", *options) as run,
+    ):
+        code, stderr = run.end()
+    assert code == 1
+    assert f"{base + 5}; choose other ports with --base-port or --metrics-port" in stderr
+    with script(tmp_path / "cluster", *options) as run:
+        run.wait_until_it_serves()
+        assert metrics_urls(run) == [f"http://127.0.0.1:{base + 5}/metrics"]
 
 
 def test_dead_broker_is_reported_and_others_keep_running(

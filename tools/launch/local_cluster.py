@@ -8,6 +8,7 @@ Each broker can be stopped, killed, paused and restarted. The caller provides Zo
 """
 
 import os
+import re
 import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -16,10 +17,12 @@ from types import TracebackType
 from typing import Self
 
 from ringlog.client.admin.sync import Admin
+from ringlog.client.clock import monotonic
 from ringlog.tools.launch.broker_process import PROGRAM, BrokerFailed, BrokerProcess
 from ringlog.tools.launch.ports import HOST, free_port, is_free
 
 PORTS_PER_BROKER = 10
+ANNOUNCE_DEADLINE_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -34,6 +37,8 @@ class BrokerPlace:
     """This broker's ZooKeeper connection string. A test may point it at a proxy."""
     kafka_address: str = ""
     """The address for Kafka clients, or empty for none."""
+    metrics_address: str = ""
+    """The address for metrics, or empty for none. With port 0, each start takes a free port."""
 
     @property
     def name(self) -> str:
@@ -63,6 +68,7 @@ class LocalBroker(BrokerProcess):
             [
                 *("--id", str(place.broker_id), "--peer-listen", place.peer_address),
                 *(("--kafka-listen", place.kafka_address) if place.kafka_address else ()),
+                *(("--metrics-listen", place.metrics_address) if place.metrics_address else ()),
                 *("--zookeeper", place.zookeeper, *options),
             ],
             name=place.name,
@@ -70,6 +76,15 @@ class LocalBroker(BrokerProcess):
             settings=settings,
             program=program,
         )
+
+    def metrics_url(self) -> str:
+        """Return the URL that this ready broker has announced, or "" if its log shows none."""
+        deadline = monotonic() + ANNOUNCE_DEADLINE_S
+        # A thread writes the broker's output, so the line can come later than the ready file.
+        while not (found := re.search(r"^metrics on (\S+/metrics)$", self.log(), re.MULTILINE)):
+            if not self.place.metrics_address or monotonic() > deadline or self.wait(0.02):
+                return ""
+        return found[1]
 
 
 class LocalCluster:
@@ -91,6 +106,7 @@ class LocalCluster:
         settings: Mapping[str, str] | None = None,
         options: Sequence[str] = (),
         kafka_port: int | None = None,
+        metrics_port: int | None = None,
     ) -> None:
         """Configure the cluster without starting it.
 
@@ -107,6 +123,7 @@ class LocalCluster:
             settings: Settings for all brokers, as environment variables (`RINGLOG_...`).
             options: Extra `ringlog broker` arguments for all brokers.
             kafka_port: Port of broker 1 for Kafka clients. Each further broker adds 10.
+            metrics_port: Likewise for metrics. With 0, every broker takes a free port.
         """
         self.folder = folder
         own = zookeeper_of or {}
@@ -114,6 +131,7 @@ class LocalCluster:
         for broker_id in range(1, brokers + 1):
             port, peer_port = _ports(broker_id, base_port)
             host = (hosts or {}).get(broker_id, HOST)
+            own_metrics_port = metrics_port and _ports(broker_id, metrics_port)[0]
             place = BrokerPlace(
                 broker_id,
                 address=f"{host}:{port}",
@@ -121,6 +139,7 @@ class LocalCluster:
                 folder=folder,
                 zookeeper=own.get(broker_id, zookeeper),
                 kafka_address=f"{host}:{_ports(broker_id, kafka_port)[0]}" if kafka_port else "",
+                metrics_address="" if metrics_port is None else f"{HOST}:{own_metrics_port}",
             )
             program = (programs or {}).get(broker_id, PROGRAM)
             self._brokers[broker_id] = LocalBroker(place, settings or {}, options, program)
@@ -172,6 +191,7 @@ class LocalCluster:
         places = [broker.place for broker in self.brokers if not broker.is_running]
         wanted = [each for place in places for each in (place.address, place.peer_address)]
         wanted += [place.kafka_address for place in places if place.kafka_address]
+        wanted += [place.metrics_address for place in places if place.metrics_address]
         return [each for each in wanted if not is_free(int(each.rpartition(":")[2]))]
 
     def start(self) -> None:

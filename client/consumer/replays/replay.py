@@ -56,7 +56,7 @@ from ringlog.client.runtime.config import check_number
 from ringlog.client.runtime.units import MAX_TIMESTAMP_MS, as_timestamp, unambiguous_time
 from ringlog.storage.types import TopicPartition
 
-Bound = Mapping[int, int] | int | datetime | date | None
+Bound = Mapping[int, int] | int | datetime | date | str | None
 _Resolved = Mapping[int, int] | int | None
 POLL_S = 1.0
 RECORDS = 500
@@ -97,10 +97,10 @@ class Replay:
             option: How the user accepts an incomplete range.
 
         Raises:
-            InvalidArgument: A bound is not a mapping, a time or None.
+            InvalidArgument: A bound is not a mapping, a time, the name of its end or None.
         """
-        self._start = _checked_bound("start", start)
-        self._end = _checked_bound("end", end)
+        self._start = _checked_bound("start", start, "earliest")
+        self._end = _checked_bound("end", end, "latest")
         self.topic = existing_topic(topic)
         self.filter = RecordFilter(
             self._start if isinstance(self._start, int) else None,
@@ -399,18 +399,21 @@ class Replay:
         return {one: bound.get(one.partition, missing[one]) for one in partitions}
 
 
-def _checked_bound(name: str, bound: Bound) -> _Resolved:
+def _checked_bound(name: str, bound: Bound, unbounded: str) -> _Resolved:
+    """Check the argument `name`, for which the word `unbounded` means the same as None."""
+    if isinstance(bound, str) and bound == unbounded:
+        return None
     if isinstance(bound, date):
         return as_timestamp(bound)
     if isinstance(bound, Mapping):
         for partition, offset in bound.items():
             check_number(f"a partition in {name}", partition, 0, MAX_PARTITION)
             check_number(f"{name}[{partition}]", offset, 0, 2**63 - 1)
-    elif type(bound) is bool or not isinstance(cast("object", bound), int | None):
+    elif isinstance(bound, bool | str) or not isinstance(cast("object", bound), int | None):
         raise InvalidArgument(
             f"{name} is {bound!r}, which is not a valid replay bound",
-            hint="pass a mapping from partition to offset, None, a datetime, a date, or an "
-            "integer timestamp in ms: int(seconds * 1000)",
+            hint=f'pass "{unbounded}", a mapping from partition to offset, a datetime, a date, or '
+            "an integer timestamp in ms: int(seconds * 1000)",
         )
     elif bound is not None:
         check_number(name, bound, 0, MAX_TIMESTAMP_MS)

@@ -8,6 +8,7 @@ import pytest
 
 from ringlog.client import AsyncConsumer, TopicPartition
 from ringlog.client.consumer import record_decoder
+from ringlog.client.errors import InvalidArgument, OffsetOutOfRange
 from ringlog.client.protocol import messages as m
 from ringlog.storage.log import late_records
 from ringlog.storage.records.codec import encode_batch
@@ -41,6 +42,56 @@ def test_a_range_is_exact_unless_it_asks_for_positions(site):
     assert site.run("consume", "t", *bounds) == "4\n3\n"
     assert site.run("consume", "t", "--last=2", *bounds[2:]) == "2\n3\n"
     assert site.run("consume", "t", "--no-exact", *bounds) == ""
+
+
+def test_earliest_and_latest_name_the_ends_of_what_the_topic_holds(site):
+    send_seconds(site, 1, 2, 3)
+    site.admin.delete_records("t", 0, 1)
+    consumer = site.consumer()
+    assert values(consumer.replay("t", "earliest", "latest")) == [2, 3]
+    assert values(consumer.replay("t", "earliest", at(3))) == [2]
+    assert consumer.replay_arrow("t", "earliest", "latest").read_all().num_rows == 2
+    with pytest.raises(OffsetOutOfRange):
+        list(consumer.replay("t", "earliest", require_complete=True))
+
+    both = ("--since", "earliest", "--until", "latest")
+    assert site.run("consume", "t", *both) == "2\n3\n"
+    assert site.run("consume", "t", *both[:2], "--max-records=1") == "2\n"
+    assert site.run("consume", "t", "--since", at(3).isoformat(), *both[2:]) == "3\n"
+    assert len(site.run("export", "t", "-", "--raw", *both).splitlines()) == 2
+    for words in (("consume", "t"), ("export", "t", "-")):
+        site.run(*words, *both, "--require-complete", code=3)
+        assert "incomplete" in site.err
+
+
+def test_a_name_at_the_wrong_end_of_a_range_is_refused(site):
+    send_seconds(site, 1)
+    with pytest.raises(InvalidArgument, match='pass "earliest"'):
+        site.consumer().replay("t", "latest")
+    with pytest.raises(InvalidArgument, match='pass "latest"'):
+        site.consumer().replay("t", end="earliest")
+    for words in (("consume", "t"), ("export", "t", "-"), ("dlq", "show", "g")):
+        site.run(*words, "--since", "latest", code=2)
+        assert "give earliest or a time" in site.err
+        site.run(*words, "--until", "earliest", code=2)
+        assert "give latest or a time" in site.err
+
+
+def test_an_export_of_an_empty_range_names_the_records_times(site):
+    site.admin.create_topic("t", 3)
+    july = ("--since", "2024-07-01", "--until", "2024-08-01")
+    site.export("a.csv", *july)
+    assert "t has no records" in site.err
+    site.send([{"at": "2024-07-04"}] * 2, [1_700_000_005_000, 1_700_000_001_000], partition=0)
+    site.send([{"at": "2024-07-05"}], [1_700_000_000_000], partition=2)
+    site.export("b.csv", *july)
+    assert "select by each record's own timestamp" in site.err
+    assert (
+        "The first record of t has the timestamp 2023-11-14T22:13:20.000Z, "
+        "and the newest has 2023-11-14T22:13:25.000Z. exported 0 records"
+    ) in site.err
+    site.export("c.csv", "--since", "2023-11-01")
+    assert "note" not in site.err.replace(str(site.folder), "")
 
 
 def test_an_exact_range_finds_late_records_after_many_rounds_of_search(site, monkeypatch):

@@ -45,8 +45,9 @@ from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
     bootstrap_option,
     parse_separator,
+    range_end,
+    range_start,
     schema_registry_option,
-    time_ms,
 )
 from ringlog.tools.cli.output import bar, check_stdout_reader, say
 from ringlog.tools.cli.records.consume_group import check_output, committed_offsets, read_as_member
@@ -69,6 +70,9 @@ PARTITION_ERRORS = (BrokerError, CorruptRecord)
 """Errors that affect a single partition, so that the others can still be read."""
 
 _LOST_HINT = "to read past such gaps, add --allow-incomplete"
+_EARLIEST = -1
+_LATEST = 2**63 - 1
+"""`--since earliest` and `--until latest`, which `_Range.check` compares like times."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -116,6 +120,17 @@ class _Range:
         if self.since is not None and self.until is not None and self.since > self.until:
             raise InvalidArgument("--since is later than --until", hint="swap the two times")
 
+    def without_names(self) -> _Range:
+        """Replace `--since earliest` and `--until latest` by the options that do the same."""
+        span = self
+        if span.since == _EARLIEST and span.require_complete:
+            span = dataclasses.replace(span, since=0)
+        elif span.since == _EARLIEST:
+            span = dataclasses.replace(span, since=None, from_beginning=True)
+        if span.until == _LATEST:
+            span = dataclasses.replace(span, until=None, until_end=True)
+        return span
+
     def with_keys(self, records: list[Record]) -> list[Record]:
         """Return the records that `--key` selects."""
         return [one for one in records if one.key in self.keys] if self.keys else records
@@ -152,6 +167,14 @@ class _Range:
     def is_past(self) -> bool:
         """True if no records are to be awaited, because of `--until-end` or a past `--until`."""
         return self.until_end or (self.until is not None and time.time() * 1000 >= self.until)
+
+
+def _start(text: str) -> int:
+    return _EARLIEST if (time_ms := range_start(text)) is None else time_ms
+
+
+def _end(text: str) -> int:
+    return _LATEST if (time_ms := range_end(text)) is None else time_ms
 
 
 @click.command(name="consume")
@@ -191,15 +214,16 @@ class _Range:
 )
 @click.option(
     "--since",
-    type=time_ms,
+    type=_start,
     metavar="TIME",
-    help="Start at this time, such as -1h or 2026-01-31T08:00 (local unless it has a zone).",
+    help="Start at this time, such as earliest, -1h or 2026-01-31T08:00 (local without a zone).",
 )
 @click.option(
     "--until",
-    type=time_ms,
+    type=_end,
     metavar="TIME",
-    help="Exit at this time. Starts at the beginning unless another option sets the start.",
+    help="Exit at this time; latest means --until-end. Starts at the beginning unless another "
+    "option sets the start.",
 )
 @click.option(
     "--exact/--no-exact",
@@ -289,6 +313,7 @@ def command(  # noqa: PLR0913  one parameter per option
     """
     topics, span = list(dict.fromkeys([topic, *more_topics])), _Range(**bounds)
     span.check(topics, group_id, peek=peek)
+    span = span.without_names()
     _reject_together(peek=peek, from_beginning=span.from_beginning)
     check_output(group_id, ack=ack, peek=peek)
     write = _writer(form, template, delimiter, key_separator if print_key else None)

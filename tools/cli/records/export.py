@@ -12,9 +12,11 @@ import click
 
 from ringlog.client import Consumer
 from ringlog.client.consumer.replays.replay import Replay
+from ringlog.client.consumer.replays.time_range import find_timestamps
 from ringlog.client.errors import InvalidArgument, some_of
 from ringlog.client.fetch.gaps import Lost
 from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.protocol.messages import MAX_TIMESTAMP
 from ringlog.client.runtime.log_throttle import LogThrottle
 from ringlog.client.runtime.units import DURATION, unambiguous_time
 from ringlog.client.tables.rows import RowParser, parse_json
@@ -29,10 +31,11 @@ from ringlog.tools.cli.options import (
     bootstrap_option,
     default_schema_registry_option,
     open_admin,
+    range_end,
+    range_start,
     require_extra,
-    time_ms,
 )
-from ringlog.tools.cli.output import bar_on_demand, counted, say
+from ringlog.tools.cli.output import bar_on_demand, counted, say, say_paragraph, timestamp_text
 from ringlog.tools.cli.start_order import retry_outages
 from ringlog.tools.launch.signals import interruptible
 
@@ -42,6 +45,7 @@ if TYPE_CHECKING:
 PROGRESS_LINE_S = 10.0
 BUFFER_BYTES = 16 << 20
 TIMEOUT_MS = 30_000
+NOTE_TIMEOUT_MS = 5_000
 BAD_VALUE_HINT = (
     "use --skip-bad to leave such records out, --schema-registry for Avro, "
     "or --raw for values that are not JSON"
@@ -88,11 +92,12 @@ class _Options(NamedTuple):
 )
 @click.option(
     "--since",
-    type=time_ms,
+    type=range_start,
     metavar="TIME",
-    help="Only records from this time on, such as -1h or 2026-01-31T08:00 (local without a zone).",
+    help="Only records from this time on, such as earliest, -1h or 2026-01-31T08:00 (local without "
+    "a zone).",
 )
-@click.option("--until", type=time_ms, metavar="TIME", help="Only records before this time.")
+@click.option("--until", type=range_end, metavar="TIME", help="Only records before this time.")
 @click.option(
     "--require-complete/--allow-incomplete",
     default=None,
@@ -232,7 +237,29 @@ def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser
         count = WRITERS[form](export, out)
     if layout.path and (warning := folder_warning(layout.path, form, options.topic)):
         say(f"warning: {warning}")
+    if not (count or parser.skipped) and (options.since, options.until) != (None, None):
+        say_paragraph(
+            "note: --since and --until select by each record's own timestamp, not by a field of "
+            "its value. The timestamp is the time of the send, unless the producer set it, as "
+            f"`produce --timestamp-field` does. {_times_text(consumer, replay)}".rstrip()
+        )
     return count
+
+
+def _times_text(consumer: Consumer, replay: Replay) -> str:
+    """Say which times the topic's records have, or return "" if a leader does not tell."""
+    firsts, newest = (
+        consumer._run(find_timestamps(replay.ends, target, NOTE_TIMEOUT_MS))  # noqa: SLF001 as in `replay`
+        for target in (0, MAX_TIMESTAMP)
+    )
+    if firsts is None or newest is None:
+        return ""
+    if not (firsts and newest):
+        return f"{replay.topic} has no records."
+    return (
+        f"The first record of {replay.topic} has the timestamp {timestamp_text(min(firsts))}, "
+        f"and the newest has {timestamp_text(max(newest))}."
+    )
 
 
 def _layout(options: _Options) -> Layout:

@@ -235,7 +235,7 @@ def test_the_reader_is_closed_at_the_end() -> None:
 
 
 @pytest.mark.parametrize(
-    "bound", ["earliest", 1.5, True, [1], -1, {-1: 0}, {"0": 0}, {0: "0"}, {0: -1}]
+    "bound", ["first", 1.5, True, [1], -1, {-1: 0}, {"0": 0}, {0: "0"}, {0: -1}]
 )
 def test_invalid_bound_is_rejected_at_once(bound: Bound) -> None:
     for arguments in ((bound, None), (None, bound)):
