@@ -1,7 +1,7 @@
-"""Background jobs with a reply, progress, cancellation and documents that are passed by reference.
+"""Background tasks with a reply, progress, cancellation and documents that are passed by reference.
 
 A service runs `summarize` with `ringlog worker`, and `report_failures` beside it. As a program,
-this file runs both on three jobs.
+this file runs both on three tasks.
 
 Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 """
@@ -59,7 +59,7 @@ def status(key: str) -> dict:
 
 
 def submit(text: str, topic: str = "bulk") -> str:
-    """Store the document, queue its job, and return the job's id."""
+    """Store the document, queue its task, and return the task's id."""
     job = Job(uuid.uuid4().hex)
     with Path(os.environ["DOCUMENTS"], job.id).open("x", encoding="utf-8") as file:
         file.write(text)
@@ -70,12 +70,12 @@ def submit(text: str, topic: str = "bulk") -> str:
 
 
 def cancel(job_id: str) -> None:
-    """Ask the job to stop."""
+    """Ask the task to stop."""
     producer.send_and_wait("status", {"state": "cancelled"}, key=f"{job_id}/cancel", timeout=5)
 
 
 def summarize(job: Job) -> None:
-    """Run a job, and report its progress and its result."""
+    """Run a task, and report its progress and its result."""
     if status(job.id).get("state") == "done":
         return
     text = Path(os.environ["DOCUMENTS"], job.id).read_text(encoding="utf-8")
@@ -83,10 +83,10 @@ def summarize(job: Job) -> None:
     answer = ask_model(text)
     while not status(f"{job.id}/cancel"):
         producer.send("status", {"state": "running", "words": len(words)}, key=job.id)
-        report_at = time.monotonic() + 1  # noqa: TID251 the job needs the time
+        report_at = time.monotonic() + 1  # noqa: TID251 the task needs the time
         for word in answer:
             words.append(word)
-            if time.monotonic() >= report_at:  # noqa: TID251 the job needs the time
+            if time.monotonic() >= report_at:  # noqa: TID251 the task needs the time
                 break
         else:
             producer.send("status", {"state": "done", "summary": " ".join(words)}, key=job.id)
@@ -95,7 +95,7 @@ def summarize(job: Job) -> None:
 
 
 def report_failure(letter: Record) -> None:
-    """Reply for a job that the group has given up."""
+    """Reply for a task that the group has given up."""
     if letter.key and status(letter.key.decode()).get("state") != "done":
         producer.send("status", {"state": "failed"}, key=letter.key)
 

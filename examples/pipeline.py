@@ -1,4 +1,4 @@
-"""A whole job: import a folder, load a database, redrive a bad row, and keep a Delta table.
+"""A whole pipeline: import a folder, load a database, redrive a bad row, and keep a Delta table.
 
 Install the extra `delta`. Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 The program keeps its files in ./pipeline. A second run finds nothing new, and stores nothing twice.

@@ -159,7 +159,7 @@ class OutputWriter:
         if self._is_job and waited_ms >= self._group.core.policy.hour_ms:
             raise EndNotReached(
                 f"no output could be stored within max_pause_ms: {cause}",
-                hint="the remaining records stay in the group, so run the job again",
+                hint="the remaining records stay in the group, so start the run again",
             )
         if waited_ms >= TIMEOUT_MS and self._log_throttle.count(None, now_ms):
             log.warning("the output is not stored yet, and is sent again: %s", cause)

@@ -259,7 +259,7 @@ def resume(group_id: str, bootstrap_servers: str | None) -> None:
 @click.option(
     "--allow-repeats",
     is_flag=True,
-    help="Go back even to outputs that a rewound stage has sent again since.",
+    help="Reset even if the group would then read a rewound stage's outputs twice.",
 )
 @yes_option
 @bootstrap_option

@@ -132,13 +132,10 @@ def client_pages(folder: Path) -> dict[str, str]:
         "client-settings": _settings(config.ClientConfig, *clients),
         "errors": _errors(),
         "producer-settings": _settings(producer_config.ProducerConfig, producer.BatchProducer),
-        "producer-methods": _methods(producer.BatchProducer),
         "producer-results": _results("BatchProducer"),
         "consumer-settings": _settings(consumer_config.ConsumerConfig, consumer.Consumer),
         "group-settings": _group_settings(),
-        "consumer-methods": _methods(consumer.Consumer),
         "consumer-results": _results("Consumer"),
-        "admin-methods": _methods(admin.Admin),
         "admin-results": _results("Admin"),
     }
 
@@ -150,27 +147,6 @@ def client_pages(folder: Path) -> dict[str, str]:
 
 
 # -- classes --------------------------------------------------------------------------------
-
-
-def _methods(cls: type) -> list[str]:
-    """Render the public methods and properties, each with the first sentence of its docstring."""
-    lines = ["| method | purpose |", "|---|---|"]
-    for name, member in inspect.getmembers(cls):
-        if name.startswith("_") or name in _INTERNAL:
-            continue
-        purpose = _summary(member).replace("|", r"\|")
-        if isinstance(member, property):
-            lines.append(f"| `{name}` | {purpose} |")
-        elif inspect.isfunction(member):
-            parameters = list(inspect.signature(member).parameters.values())[1:]
-            required = [
-                one.name
-                for one in parameters
-                if one.default is one.empty and one.kind <= one.POSITIONAL_OR_KEYWORD
-            ]
-            more = ["..."] if len(required) < len(parameters) else []
-            lines.append(f"| `{name}({', '.join(required + more)})` | {purpose} |")
-    return lines
 
 
 def _results(client_name: str) -> list[str]:

@@ -38,7 +38,9 @@ def dead_letters(broker):
 def test_an_outage_that_outlasts_the_limit_leaves_the_records(broker, form):
     make_topic(broker.address, TOPIC, 40)
     with member(broker.address, max_pause_ms=300) as consumer:
-        with pytest.raises(EndNotReached, match=r"as long as a job waits.*database is down"):
+        with pytest.raises(
+            EndNotReached, match=r"as long as a bounded run waits.*database is down"
+        ):
             run(consumer, form, lambda _: ConnectionError("the database is down"))
         assert not consumer.reached_end
         stored = set()

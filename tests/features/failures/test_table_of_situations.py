@@ -91,9 +91,9 @@ SITUATIONS = {
     "The same, in a batch of 100": lambda: until_healthy_are_stored("async batches"),
     "One record always times out": lambda: until_given_up(TimeoutError()),
     "One record always gets HTTP 429": lambda: until_given_up(http(429)()),
-    "A job's database stays down": until_job_ends,
+    "A bounded run's database stays down": until_job_ends,
 }
-SLOW = {"A bug makes every call raise `KeyError`", "A job's database stays down"}
+SLOW = {"A bug makes every call raise `KeyError`", "A bounded run's database stays down"}
 
 
 def test_every_row_has_a_situation():

@@ -32,7 +32,7 @@ def command() -> None:
 @json_option
 @bootstrap_option
 def list_jobs(topic: str, *, as_json: bool, bootstrap_servers: str | None) -> None:
-    """Show the jobs of TOPIC, with the files or parts that they have begun."""
+    """Show the import jobs of TOPIC, with the files or parts that they have begun."""
     rows = [
         (
             name,
@@ -52,7 +52,7 @@ def list_jobs(topic: str, *, as_json: bool, bootstrap_servers: str | None) -> No
 @json_option
 @bootstrap_option
 def describe(topic: str, name: str, *, as_json: bool, bootstrap_servers: str | None) -> None:
-    """Show how far each file or part of a job has come."""
+    """Show how far each file or part of an import job has come."""
     rows = [
         (
             _label(part, one).encode(errors="backslashreplace").decode(),
@@ -73,7 +73,7 @@ def describe(topic: str, name: str, *, as_json: bool, bootstrap_servers: str | N
 @yes_option
 @bootstrap_option
 def delete(topic: str, name: str, *, parts: tuple[str, ...], bootstrap_servers: str | None) -> None:
-    """Forget a job, so that its next run sends everything again.
+    """Forget an import job, so that its next run sends everything again.
 
     Its records stay in TOPIC. A run that is in progress is fenced.
     """
