@@ -23,7 +23,7 @@ from ringlog.client.values.mapped_objects import without_relationships
 from ringlog.client.values.models import MASK, attributes_in_model, converter, spells_nan
 from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
 from ringlog.client.values.typed_values import own_decoder, to_builtins
-from ringlog.client.values.unions import has_similar_classes, is_ambiguous
+from ringlog.client.values.unions import has_similar_classes
 from ringlog.client.values.value_comparison import MAX_CLASSES, ReadBack, field_names, fields_of
 from ringlog.client.values.value_types import is_pydantic
 
@@ -137,7 +137,7 @@ class JsonWriter:
         has_union = any(map(has_similar_classes, classes))
         if not self._read_back.every_value:
             new = {cls for cls in classes if cls not in self._attributes}
-            if not new and not any(map(is_ambiguous, classes)):
+            if not new and not has_union:
                 return
             for cls in new:
                 self._remember(cls)
@@ -153,7 +153,7 @@ class JsonWriter:
             self._attributes.update(dict.fromkeys(_SCALARS, ()))
             self._beside_models = dict.fromkeys(_SCALARS, ())
         if is_pydantic(cls):
-            if not is_ambiguous(cls):  # or else each value is read back
+            if not has_similar_classes(cls):  # or else each value is read back
                 self._models[cls] = converter(cls).plain_to_json
                 if not dataclasses.is_dataclass(cls):  # msgspec calls no hook for those
                     self._beside_models[cls] = ()

@@ -2,14 +2,9 @@
 
 The keys of a value choose its class before it is validated. Otherwise an invalid value of one class
 could pass as another class that has fewer fields.
-
-Also finds the unions in pydantic's classes whose members can have the same JSON.
 """
 
 from collections.abc import Callable
-from contextlib import suppress
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from functools import lru_cache
 from itertools import combinations
 from types import NoneType
@@ -18,17 +13,9 @@ from typing import Annotated, Any, Union, get_args, get_origin
 from msgspec import inspect
 
 from ringlog.client.values import value_types as vt
-from ringlog.client.values.annotations import bare, field_types, resolve
+from ringlog.client.values.annotations import bare
 
 TAG_HINT = 'give each class a field such as kind: Literal["deposit"]'
-_WRITTEN_AS_TEXT: dict[type, type] = {
-    inspect.DecimalType: Decimal,
-    inspect.DateTimeType: datetime,
-    inspect.DateType: date,
-    inspect.TimeType: time,
-    inspect.TimeDeltaType: timedelta,
-}
-"""Pydantic reads their text as a `str` if that comes first in the union. It prefers a UUID."""
 
 
 class LookAlike(TypeError):
@@ -108,41 +95,6 @@ def has_similar_classes(cls: type) -> bool:
             if not all(_differ(one, other) for one, other in combinations(tags, 2)):
                 return True
     return False
-
-
-@lru_cache(maxsize=256)
-def is_ambiguous(cls: type) -> bool:
-    """Return True if each object of a class must be read back, because of a union inside it."""
-    return has_similar_classes(cls) or _has_union_with_text(cls, set(), is_in_model=False)
-
-
-def _has_union_with_text(hint: object, seen: set[object], *, is_in_model: bool) -> bool:
-    """Look through a type and its classes' fields. Only pydantic can read such a union."""
-    cls = get_origin(hint) or hint
-    is_in_model |= vt.is_pydantic(cls)
-    inner = list(get_args(hint))
-    if cls is Union and is_in_model and classes_beside_text(vt.describe_field(hint)):
-        return True
-    if isinstance(cls, type) and (cls, is_in_model) not in seen:
-        seen.add((cls, is_in_model))
-        with suppress(Exception):  # evaluating an annotation can raise anything
-            if vt.is_pydantic(cls):
-                inner += [resolve(one.annotation) for one in vt.model_fields(cls).values()]
-            else:
-                inner += field_types(hint).values()
-    return any(_has_union_with_text(one, seen, is_in_model=is_in_model) for one in inner)
-
-
-def classes_beside_text(info: inspect.Type) -> tuple[type, ...]:
-    """Return the classes in a type that are written as text, and follow `str` in a union."""
-    found: list[type] = []
-    for part in vt.parts(info, set()):
-        if isinstance(part, inspect.UnionType):
-            kinds = list(map(type, vt.options(part)))
-            if inspect.StrType in kinds:
-                later = kinds[kinds.index(inspect.StrType) :]
-                found += [cls for kind, cls in _WRITTEN_AS_TEXT.items() if kind in later]
-    return tuple(found)
 
 
 def _differ(tags: dict[str, object], others: dict[str, object]) -> bool:
