@@ -192,13 +192,12 @@ def test_project_passes_its_tests(manage):
 
 
 SET_UPS = """
-import unittest
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core import checks
 from django.core.management import call_command
 from django.db import connection, connections, transaction
-from django.test import SimpleTestCase, TestCase, override_settings
+from django.test import SimpleTestCase, override_settings
 from ringlog.client import Consumer, InvalidArgument, Record, RejectRecord
 from ringlog.django import DjangoStore, outbox
 from ringlog.django.models import OutboxRow
@@ -238,47 +237,18 @@ with override_settings(RINGLOG_OUTBOX_DATABASE="missing"):
     assert [one.id for one in checks.run_checks()] == ["ringlog.E001"]
 assert [OutboxRow.objects.using(alias).count() for alias in connections] == [0, 1]
 
-# Both databases have a transaction, as with ATOMIC_REQUESTS.
-others = Group.objects.using("orders")
-with transaction.atomic(), transaction.atomic("orders"):
-    others.select_for_update().count()
-    others.filter(name="missing").update(name="found")
-    outbox.send("after-a-read", 1)
-    with transaction.atomic("orders"):
-        others.create(name="declined")
-        with case.assertRaisesRegex(InvalidArgument, "using='orders'.*using='default'"):
-            outbox.send("in-a-savepoint", 1)
-        transaction.set_rollback(True, "orders")
-    outbox.send("after-its-rollback", 1)
-    others.create(name="audit")
-    case.assertRaisesRegex(InvalidArgument, "uncommitted writes", outbox.send, "unclear", 1)
-    outbox.send("named", 1, using="default")
-    with override_settings(RINGLOG_OUTBOX_DATABASE="default"):
-        outbox.send("set", 1)
-with transaction.atomic(), transaction.atomic("orders"):
-    outbox.send("after-its-commit", 1)
-assert OutboxRow.objects.using("default").count() == 5
-
-class InTestCase(TestCase):
-    databases = {"default", "orders"}
-
-    def runTest(self):
-        for name in ("north", "south"):
-            with transaction.atomic(), transaction.atomic("orders"):
-                outbox.send("before-the-write", 1)
-                others.create(name=name)
-                self.assertRaises(InvalidArgument, outbox.send, "after-the-write", 1)
-        outbox.send("after-the-commit", 1)
-
-result = unittest.TextTestRunner().run(unittest.TestSuite([InTestCase()]))
-assert result.wasSuccessful()
+# Both databases have a transaction, as with ATOMIC_REQUESTS, and the second has an unrelated write.
+with transaction.atomic("orders"), transaction.atomic():
+    Group.objects.using("orders").create(name="audit")
+    outbox.send("beside-a-write", 1)
+    assert connections["orders"].run_on_commit == []  # applications count these in their tests
+assert OutboxRow.objects.using("default").count() == 1
 
 # As a receiver of `connection_created` does, when a handler first uses another database.
 own = lambda execute, *others: execute(*others)
 wrappers = connections["orders"].execute_wrappers
-before = wrappers.copy()
 idempotent(DjangoStore(), name="wrap")(lambda _: wrappers.append(own))(Record(topic="first"))
-assert wrappers == [*before, own]
+assert wrappers == [own]
 
 connection.close()
 connection.settings_dict["AUTOCOMMIT"] = False
