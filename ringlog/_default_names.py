@@ -3,7 +3,8 @@
 Two programs can have the same default name, and would then skip each other's messages. So a group
 claims the name in the store, for the ids that it uses. Most ids contain their record's topic, and
 each topic has its own claim. Ids from `key` or from an envelope can be equal across topics, so they
-have one claim, which is also the only claim that 0.14.0 has stored.
+have one claim, which is also the only claim that 0.14.0 has stored. That holds only in `run`. Other
+calls claim their topics, because loops over different topics may mean to share their ids.
 
 A pub/sub subscription counts as a group.
 """
@@ -75,8 +76,7 @@ def group_of(message: object) -> str | None:
     if isinstance(message, Record):
         holding = [one for one in groups if one.core.in_flight.block_without_lock(message)]
         return _only(map(_id_of, holding)) or _only(map(_id_of, _looped_over(holding)))
-    pubsub = sys.modules.get("ringlog.pubsub.sync")
-    subscriptions: list[tuple[str, Any]] = [] if pubsub is None else pubsub.open_subscriptions()
+    subscriptions = [(name, unanswered) for name, _, unanswered in _subscriptions()]
     names = {name for name, _ in subscriptions} | set(map(_id_of, groups))
     if len(names) == 1:  # the message may be anything that the program has made of a record
         is_busy = any(unanswered for _, unanswered in subscriptions) or any(map(_is_busy, groups))
@@ -87,6 +87,20 @@ def group_of(message: object) -> str | None:
         if any(one is message or one.value() is message for one in list(unanswered))
     )
     return _only(holders) or _only(map(_id_of, _looped_over(groups)))
+
+
+def topics_of(group_id: str, messages: list[object]) -> set[str | None]:
+    """Return the topics of a group's messages. If they do not tell, return all that it reads."""
+    topics: set[str | None] = {one.topic for one in messages if isinstance(one, Record)}
+    if not topics:
+        topics.update(topic for name, topic, _ in _subscriptions() if name == group_id)
+        topics.update(*(one.core.member.topics for one in all_groups() if _id_of(one) == group_id))
+    return topics
+
+
+def _subscriptions() -> list[tuple[str, str, Any]]:
+    pubsub = sys.modules.get("ringlog.pubsub.sync")
+    return [] if pubsub is None else list(pubsub.open_subscriptions())
 
 
 def _only(names: Iterable[str]) -> str | None:

@@ -277,8 +277,8 @@ class _Unacked:
 _consumers: weakref.WeakValueDictionary[int, Consumer[Any]] = weakref.WeakValueDictionary()
 
 
-def open_subscriptions() -> list[tuple[str, dict[Message[Any], Any]]]:
-    """Return the name that each open consumer was given, and its unanswered messages.
+def open_subscriptions() -> list[tuple[str, str, dict[Message[Any], Any]]]:
+    """Return the name that each open consumer was given, its topic and its unanswered messages.
 
     `idempotent` finds the subscription of a message among them. Other threads change the messages.
     """
@@ -288,7 +288,8 @@ def open_subscriptions() -> list[tuple[str, dict[Message[Any], Any]]]:
             name = consumer.subscription.name
             if consumer.subscription.temporary:
                 name = name.rpartition("-")[0]  # without its random suffix
-            found.append((name, consumer._unacked))  # noqa: SLF001 a class of this module
+            topic = consumer.subscription.topic.flat
+            found.append((name, topic, consumer._unacked))  # noqa: SLF001 a class of this module
     return found
 
 

@@ -137,11 +137,25 @@ def test_two_tasks_that_hold_the_same_record_are_told_apart(broker):
     assert {type(one) for one in asyncio.run(main())} == {bool, UnusableSetUp}
 
 
-def test_loops_over_different_topics_share_a_name(broker):
-    once = idempotent(MemoryStore())(handle)
+@pytest.mark.parametrize("argument", ["record", "record with a key", "parsed value"])
+def test_loops_over_different_topics_share_a_name(broker, argument):
+    once = idempotent(MemoryStore(), key=None if argument == "record" else repr)(handle)
+
+    def call(record):
+        once(f"{record.topic} {record.offset}" if argument == "parsed value" else record)
+
     for topic in ("orders", "returns"):
         make_topic(broker.address, topic, records=3)
-        assert loop(broker, once, f"{topic}-service", topic) == 3
+        assert loop(broker, call, f"{topic}-service", topic) == 3
+
+
+def test_a_loop_over_another_topic_shares_the_ids_of_a_run(broker):
+    once = idempotent(MemoryStore(), key=lambda record: record.offset)(handle)
+    make_topic(broker.address, "orders", records=2)
+    make_topic(broker.address, "repairs", records=3)
+    with consumer_of(broker.address, "orders", group_id="invoices") as consumer:
+        consumer.run(once, until_end=True)
+    assert loop(broker, once, "repair", "repairs") == 1
 
 
 def test_a_group_may_change_from_a_loop_to_run(broker):
@@ -200,3 +214,15 @@ def test_a_second_subscription_is_refused(tmp_path, passes_value, is_alone):
         assert len(handled) == 1
         with pytest.raises(UnusableSetUp, match="name='shipments'"):
             serve("shipments")
+
+
+def test_subscriptions_to_different_topics_share_a_name(tmp_path):
+    once = idempotent(MemoryStore(), key=lambda order: order.number)(handle)
+    handled.clear()
+    with get_pubsub(pubsub_backend="memory", pubsub_state_dir=tmp_path) as pubsub:
+        for number, topic in enumerate(["orders", "returns"]):
+            consumer = pubsub.create_consumer(topic, f"{topic}-service", Order)
+            pubsub.create_producer(topic, Order).send(Order(number))
+            once((message := consumer.receive()).value())
+            consumer.acknowledge(message)
+    assert handled == [Order(0), Order(1)]
