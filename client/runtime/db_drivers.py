@@ -84,13 +84,12 @@ def is_in_transaction(driver: Any) -> bool:
 def count_writes(driver: Any) -> WriteCount | None:
     """Return what a connection has written so far, if known. On MySQL, this sends a query."""
     if is_mysql(driver):
-        return count_mysql_writes(driver)
+        return _count_mysql_writes(driver)
     rows = getattr(driver, "total_changes", None) if is_open(driver) else None  # SQLite's
     return None if rows is None else WriteCount(rows)
 
 
-def count_mysql_writes(driver: Any) -> WriteCount | None:
-    """Like `count_writes`, for any connection that is known to be MySQL's."""
+def _count_mysql_writes(driver: Any) -> WriteCount | None:
     with suppress(Exception):  # a proxy may lack these counters
         counters: dict[str, str] = {}
         for row in _query(driver, _MYSQL_COUNTERS):

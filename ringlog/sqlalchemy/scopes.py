@@ -18,11 +18,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.runtime.db_drivers import (
-    WriteCount,
-    count_mysql_writes,
-    has_postgresql_writes,
-)
+from ringlog.client.runtime.db_drivers import has_postgresql_writes
 from ringlog.sqlalchemy.transactions import writes_of
 
 
@@ -43,8 +39,8 @@ class _OtherTransaction:
         self.writes = writes_of(transaction)
         self.dropped: list[object] = []
         """The objects that were new or changed when they left the session."""
-        self.connections: dict[Connection, WriteCount | None] = {}
-        """Those that can tell of a hidden write, on MySQL with their earlier counts."""
+        self.postgresql: Connection | None = None
+        """Its connection, if that is to PostgreSQL."""
         self._session = session
         # Closing a session replaces this and leaves it filled. No event tells of an object that is
         # deleted, and never flushed.
@@ -55,16 +51,14 @@ class _OtherTransaction:
         self.is_open = False
         self.writes = replace(self.writes)
 
-    def find_hidden_write(self, connection: Connection) -> None:
-        """Ask the database, because no event tells of a `COPY`, or of a `SELECT` that writes."""
-        if not self.is_open or self.writes.has_any:
-            return
-        with suppress(Exception):  # if the transaction has failed, the application knows of that
-            if connection.dialect.name == "postgresql":
+    def find_hidden_write(self, connection: Connection | None) -> None:
+        """Ask PostgreSQL, because no event tells of a `COPY`, or of a `SELECT` that writes.
+
+        MySQL's counters of writes are no proof: they also count a read that is logged to a table.
+        """
+        if connection is not None and self.is_open and not self.writes.has_any:
+            with suppress(Exception):  # if the transaction has failed, the application knows that
                 self.writes.has_any = has_postgresql_writes(connection.connection)
-            elif (before := self.connections[connection]) is not None:
-                now = count_mysql_writes(connection.connection)
-                self.writes.has_any = bool(now and now.has_grown(before))
 
     def has_writes(self, own: Session) -> bool:
         """Return True if there is a write that has not moved to the session `own`."""
@@ -130,10 +124,9 @@ class ScopeWatch:
         }
 
     def _on_begin(self, session: Session, begun: SessionTransaction, used: Connection) -> None:
-        if begun.parent is None and used.dialect.name in {"postgresql", "mysql", "mariadb"}:
+        if begun.parent is None and used.dialect.name == "postgresql":
             other = self._latest[session]
-            is_mysql = used.dialect.name != "postgresql"
-            other.connections[used] = count_mysql_writes(used.connection) if is_mysql else None
+            other.postgresql = used
             event.listen(used, "rollback", other.find_hidden_write, once=True)
 
     def _on_drop(self, session: Session, instance: object) -> None:
@@ -148,8 +141,7 @@ class ScopeWatch:
         if session.in_nested_transaction():
             return
         other = self._latest[session]
-        for connection in other.connections:
-            other.find_hidden_write(connection)
+        other.find_hidden_write(other.postgresql)
         if other.has_writes(self._own):
             _refuse()
 
