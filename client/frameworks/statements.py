@@ -102,15 +102,20 @@ def follow(connection: Any, *, is_about_to_write: bool) -> None:
     transaction.begin(None if is_spared else drivers.count_writes(driver))
 
 
+def _text_of(statement: object) -> str:
+    """A driver may also take bytes, or objects such as psycopg's `SQL`. They count as unclear."""
+    return statement if isinstance(statement, str) else ""
+
+
 def _before(transaction: _Transaction, *arguments: Any) -> None:
     _connection, _cursor, statement, _values, _context, is_many = arguments
-    transaction.before(statement, is_many=is_many)
+    transaction.before(_text_of(statement), is_many=is_many)
 
 
 def _after(
     transaction: _Transaction, connection: Any, cursor: Any, statement: str, *_: object
 ) -> None:
-    if _CHANGE.match(statement):
+    if _CHANGE.match(_text_of(statement)):
         transaction.after_change(statement, cursor, connection.dialect.name)
 
 

@@ -283,6 +283,20 @@ def test_a_copy_of_the_sessions_connection_can_be_used(broker, shop):
     assert shop.stored() == [0, 1]
 
 
+@pytest.mark.peers
+@pytest.mark.parametrize("driver", ["psycopg"])
+def test_a_statement_may_be_an_object_of_the_driver(broker, shop):
+    from psycopg.sql import SQL, Identifier
+
+    def handle(record):
+        statement = SQL("INSERT INTO {} (n) VALUES ({})").format(Identifier("item"), record.offset)
+        shop.session.connection().exec_driver_sql(statement)
+        shop.session.commit()
+
+    assert run(broker, handle, 2) == []
+    assert shop.stored() == [0, 1]
+
+
 @each_database
 def test_a_connection_in_g_may_lock_a_row_after_an_earlier_calls_write(broker, shop):
     def handle(record):
