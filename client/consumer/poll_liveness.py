@@ -127,17 +127,18 @@ class PollLiveness:
             if (task := self.current_task()) is not None:
                 self._last_task = weakref.ref(task)
 
-    def on_run_failed(self, error: BaseException) -> None:
-        """Log the error that ends a run, since nobody may be waiting for it, and report it."""
+    def on_run_failed(self, error: BaseException, *, logs: bool) -> None:
+        """Report the error that ends a run. Pass `logs` if nobody may be waiting for it."""
         member = self._core.member
         why = sendable(f"run() has ended with an error: {text_of(error)}")
-        # The text of ringlog's own errors has the cause and the next step.
-        log.error(
-            "group %s: run() has ended with an error: %s",
-            member.group_id,
-            error if isinstance(error, RinglogError) else text_of(error),
-            exc_info=None if isinstance(error, RinglogError) else error,
-        )
+        if logs:
+            # The text of ringlog's own errors has the cause and the next step.
+            log.error(
+                "group %s: run() has ended with an error: %s",
+                member.group_id,
+                error if isinstance(error, RinglogError) else text_of(error),
+                exc_info=None if isinstance(error, RinglogError) else error,
+            )
         with self._agent.changed:
             if member.is_gone or self._core.backlog.handlers:  # another run may go on
                 return

@@ -148,6 +148,15 @@ def test_a_member_whose_run_has_failed_gives_up_its_work_and_can_return(
     assert (admin.describe_group("g").lag, dead_letters(admin)) == (0, [])
 
 
+def test_an_error_that_the_main_thread_gets_is_not_logged(broker, admin, caplog):
+    """A signal handler may raise one at each deploy."""
+    with Consumer("in", **settings_of(broker, value_deserializer=refuse)) as consumer:
+        with pytest.raises(DeserializationFailed):
+            consumer.run(id)
+        assert consumer.health().state == "stuck"
+    assert logged_ends(caplog) == []
+
+
 def test_closing_a_consumer_is_no_error_of_its_run(broker, admin, caplog):
     with Consumer("in", **settings_of(broker)) as consumer:
         thread = threading.Thread(target=consumer.run, args=[id])

@@ -103,3 +103,25 @@ def test_each_line_of_a_json_log_names_its_record(broker, tmp_path, words):
     assert records_of("was assigned jobs-0") == [(None,) * 4]
     assert any("KeyError" in one.get("exception", "") for one in entries)
     assert all(one["pid"] and one["time"] and one["level"] for one in entries)
+
+
+@pytest.mark.parametrize("log_format", ["text", "json"])
+@pytest.mark.parametrize("function", ["summarize", "summarize_async"])
+def test_a_fatal_error_is_the_last_line_and_no_other(broker, tmp_path, function, log_format):
+    options, shell = prepare(broker, tmp_path, "bad")
+    options += ("--log-format", log_format, "--until-end", "--max-attempts", "1")
+    done = ringlog("worker", f"jobs:{function}", *options, shell=shell)
+    assert done.returncode == 3, done.stderr
+    lines = done.stderr.splitlines()
+    assert [line for line in lines if "1 of 1 records failed" in line] == lines[-1:]
+    if log_format == "json":
+        assert list(map(json.loads, lines))[-1]["level"] == "error"
+
+
+def test_a_failed_import_is_json_too(broker, tmp_path):
+    options, shell = prepare(broker, tmp_path)
+    (tmp_path / "jobs.py").write_text("1 / 0")
+    done = ringlog("worker", "jobs:summarize", *options, "--log-format", "json", shell=shell)
+    traceback, error = map(json.loads, done.stderr.splitlines())
+    assert "jobs.py" in traceback["exception"]
+    assert (done.returncode, "ZeroDivisionError" in error["message"]) == (2, True)

@@ -5,7 +5,6 @@ import operator
 import os
 import pkgutil
 import sys
-import traceback
 from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
@@ -20,6 +19,7 @@ from ringlog.client.outputs.stage import check_output_handler
 from ringlog.client.runtime.current_records import current_records
 from ringlog.client.values.annotations import UNDEFINED_HINT, bare, evaluate, resolve
 from ringlog.envelope import Envelope
+from ringlog.tools.cli.worker.log_format import print_traceback
 
 _EXAMPLE = "for example billing:charge, for the function charge in billing.py"
 _LISTS = (list, Sequence, Iterable)
@@ -213,7 +213,7 @@ def set_up_django() -> None:
     try:
         django.setup()
     except (Exception, SystemExit) as error:
-        traceback.print_exc()
+        print_traceback()
         raise InvalidArgument(
             f"setting up Django raised {error!r}",
             hint="start the worker in the directory of manage.py, and see the traceback above",
@@ -245,7 +245,7 @@ def import_object(target: str) -> object:
         if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
             hint = f"start the worker in its directory, or set PYTHONPATH; {_EXAMPLE}"
             raise InvalidArgument(f"there is no module {module!r}", hint=hint) from None
-        traceback.print_exc()
+        print_traceback()
         hint = "see the traceback above"
         if type(error).__name__ in {"AppRegistryNotReady", "ImproperlyConfigured"}:
             hint += "; a module that uses Django's models needs --django"

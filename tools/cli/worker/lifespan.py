@@ -2,7 +2,6 @@
 
 import functools
 import inspect
-import traceback
 from annotationlib import Format
 from collections.abc import Callable, Iterator
 from contextlib import (
@@ -18,6 +17,7 @@ from typing import Any, Self
 
 from ringlog.client.errors import ClientError, InvalidArgument
 from ringlog.tools.cli.worker.function import import_object
+from ringlog.tools.cli.worker.log_format import print_traceback
 
 Lifespan = Callable[[], Any]
 
@@ -145,7 +145,7 @@ def _reporting(step: str) -> Iterator[None]:
     except InvalidArgument:
         raise
     except Exception as error:
-        traceback.print_exc()
+        print_traceback()
         raise ClientError(
             f"{step} the lifespan raised {error!r}", hint="see the traceback above"
         ) from error
