@@ -112,7 +112,7 @@ def test_a_fatal_error_is_the_last_line_and_no_other(broker, tmp_path, function,
     options += ("--log-format", log_format, "--until-end", "--max-attempts", "1")
     done = ringlog("worker", f"jobs:{function}", *options, shell=shell)
     assert done.returncode == 3, done.stderr
-    lines = done.stderr.splitlines()
+    lines = done.stderr.decode().splitlines()
     assert [line for line in lines if "1 of 1 records failed" in line] == lines[-1:]
     if log_format == "json":
         assert list(map(json.loads, lines))[-1]["level"] == "error"
