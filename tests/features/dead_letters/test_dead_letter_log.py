@@ -17,7 +17,7 @@ from ringlog.client.errors import TooManyDeadLetters
 from ringlog.client.group.failures.causes import Cause
 from ringlog.client.group.failures.failed_call import FailedCall, Source
 from ringlog.client.group.failures.failure_log import WINDOW_MS, FailureLog
-from ringlog.client.group.failures.policy import Action, Verdict
+from ringlog.client.group.failures.policy import Action, Outcome
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 from tests.features.worker.test_worker import Shop
@@ -155,7 +155,7 @@ def test_each_minute_has_its_own_entries_and_summary(caplog):
     call = FailedCall([Record(topic="t")], Source.NACK, Cause.BAD_DATA, "no", error=KeyError())
     for now_ms in (0, WINDOW_MS + 1):
         for _ in range(7):
-            log.note(call, Verdict(Action.ATTEMPT), GroupSettings(max_attempts=1), now_ms)
+            log.note(call, Outcome(Action.ATTEMPT), GroupSettings(max_attempts=1), now_ms)
         log.step(now_ms)
         log.step(now_ms + WINDOW_MS)
     assert [one.levelname for one in caplog.records] == (["ERROR"] * 5 + ["WARNING"]) * 2
