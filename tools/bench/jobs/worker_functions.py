@@ -1,7 +1,9 @@
-"""The functions that `ringlog bench workers` runs, each in a `ringlog worker` of its own."""
+"""The functions that the benchmarks run, each in a `ringlog worker` of its own."""
 
 import dataclasses
+import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 from ringlog.idempotency import MemoryStore, idempotent
@@ -53,6 +55,13 @@ def buggy_stage(order: Json) -> Json:
     if order["number"] % BAD_EVERY == BAD_EVERY - 1:
         raise ValueError("this order is bad")
     return stage(order)
+
+
+def note_delay(task: Json) -> None:
+    """Append the milliseconds since the task was sent to the file that it names."""
+    delay_ms = (time.monotonic() - task["sent_s"]) * 1e3
+    with Path(task["path"]).open("a") as file:
+        file.write(f"{delay_ms}\n")
 
 
 once = idempotent(MemoryStore(), name="once")(plain)

@@ -102,6 +102,7 @@ STEPS = {
     "tiering": Step("tiering", f"{_FEW} --megabytes 1", limit_s=1500, takes_logs=True),
     "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 400, takes_logs=True),
     "celery": Step("celery --records 2000 --runs 3", _FEW, takes_logs=True),
+    "lone-records": Step("lone-records", "--records 3 --runs 1"),
     "import": Step(
         "import --records 2000000 --single-records 2000000 --runs 3",
         f"{_FEW} --single-records 200 --warm-up 0",
@@ -150,6 +151,7 @@ DEFAULT_STEPS = [
         "backlogs",
         "pools",
         "idle-consumers",
+        "lone-records",
         "listing",
         "tiering",
         "mirror",

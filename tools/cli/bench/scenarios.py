@@ -55,6 +55,7 @@ from ringlog.tools.bench.scenarios.features import (
     celery_tasks,
     compaction,
     encryption,
+    lone_records,
     mirror,
     queue,
     scheduled,
@@ -792,11 +793,22 @@ def _scheduled(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcom
 @scenario("celery", shared.records(3_000), shared.logs, shared.runs)
 def _celery(data_dir: Path | None, logs: Path | None, records: int, runs: int) -> Outcome:
     """Compare Celery's tasks per second on ringlog and on Redis. Needs redis-server."""
+    _require_celery_on_redis()
+    rows = samples.real(records, logs)
+    return of_comparisons(celery_tasks.measure(data_dir, rows=rows, runs=runs))
+
+
+@scenario("lone-records", shared.records(100), shared.runs)
+def _lone_records(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Compare a worker's delay and CPU time for one record with Celery's. Needs redis-server."""
+    _require_celery_on_redis()
+    return of_grids({"lone_records": lone_records.measure(data_dir, **sizes)})
+
+
+def _require_celery_on_redis() -> None:
     require_extra("this benchmark", "bench,celery", "celery", "redis")
     if find("redis-server") is None:
         raise ProcessFailed("redis-server is not on PATH", hint="install redis-server")
-    rows = samples.real(records, logs)
-    return of_comparisons(celery_tasks.measure(data_dir, rows=rows, runs=runs))
 
 
 @scenario("scale", shared.records(100_000), shared.partitions(6, 100), shared.runs)
