@@ -407,6 +407,9 @@ class HeldRanges(Message):
     """Flat ranges."""
 
 
+MAX_LEASED_BYTES = 16 << 10
+
+
 class AcquireRequest(Message):
     """Lease records in `shared` mode. Waits up to `wait_ms` if there are none."""
 
@@ -429,6 +432,8 @@ class AcquireRequest(Message):
     """The topics to lease from whenever they have records."""
     most_waiting: Int64 = -1
     """The most waiting records to lease while there are others, or -1 for no limit."""
+    max_bytes: Int64 = 0
+    """The most bytes of records that may come with the leases. The broker sends at most 16 KiB."""
 
 
 class Acquired(Message):
@@ -442,6 +447,8 @@ class Acquired(Message):
     attempt: Int64
     has_waited: bool = False
     """Whether the records have failed without using an attempt, as in an outage."""
+    frame: Int64 = -1
+    """The payload frame with the batches from `start` on, or -1 if the member must fetch them."""
 
 
 class Gap(Message):

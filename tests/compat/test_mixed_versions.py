@@ -70,7 +70,13 @@ with Consumer("t", **settings) as first, Consumer("t", **settings) as second:
                     member.nack(record)
                 elif member.ack(record):
                     done.append(record.offset)
-assert sorted(done) == list(range(200))
+    assert sorted(done) == list(range(200))
+    second.close()
+    with BatchProducer(address) as out:
+        for value in (b"lone", b"records"):
+            out.send("t", value).result()
+            (record,) = first.poll(60)
+            assert record.value == value and first.ack(record)
 """
 
 

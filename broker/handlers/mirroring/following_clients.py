@@ -18,6 +18,7 @@ from ringlog.broker.cluster.site import site_in
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.broker.runtime.observed_reply import ObservedReply
 from ringlog.client.errors import BrokerError, Busy, MirrorConflict, ReadOnly
+from ringlog.client.protocol.groups import AcquireRequest
 from ringlog.client.protocol.messages import ApiKey, FetchRequest, Message, VersionsRequest
 from ringlog.client.protocol.mirror import Site
 from ringlog.registry.model import RegistryState
@@ -56,7 +57,7 @@ class FollowingClients:
         elif (told := self._told.get(reply.sender)) is not None:
             if (error := self._refusal(told)) is not None:
                 raise error
-            if isinstance(request, FetchRequest):
+            if isinstance(request, FetchRequest | AcquireRequest):
                 reply = _CheckedReply(reply, partial(self._refusal, told))
         handler(request, frames, reply, now_ms)
 

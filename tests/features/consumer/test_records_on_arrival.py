@@ -20,6 +20,12 @@ class Order:
     number: int
 
 
+@dataclass
+class CheckedOrder(Order):
+    def __post_init__(self):
+        assert self.number >= 0
+
+
 @pytest.fixture
 def taken(monkeypatch):
     """The records that were taken on arrival."""
@@ -56,12 +62,13 @@ def send_singly(producer, received, is_enough):
     return sent
 
 
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
 @pytest.mark.parametrize("concurrency", [1, 8])
 def test_run_handles_and_acks_a_stream_and_then_raises_at_a_bad_value(
-    broker, producer, taken, concurrency
+    broker, producer, taken, concurrency, mode
 ):
-    values = []
-    with ThreadPoolExecutor(1) as pool, consumer_of(broker.address, "t", **GROUP) as consumer:
+    values, settings = [], {**GROUP, "group_mode": mode}
+    with ThreadPoolExecutor(1) as pool, consumer_of(broker.address, "t", **settings) as consumer:
         running = pool.submit(consumer.run, lambda one: values.append(one.value), concurrency)
         assert send_singly(producer, values, lambda: len(taken) >= 5) == values
         until(lambda: consumer.committed("t", 0) == len(values))
@@ -90,15 +97,31 @@ def test_nothing_is_taken_for_an_application_that_is_not_waiting(broker, produce
         assert [record.value for record in consumer.poll(WAIT_TIMEOUT_S)] == [1]
 
 
+def test_a_leased_retry_of_a_plain_type_keeps_its_attempt(broker, producer, taken):
+    received = []
+
+    def handle(record):
+        if record.attempt == 1:
+            consumer.nack(record, 1)
+        else:
+            received.append(record.value)
+
+    settings = {"group_id": "g", "group_mode": "shared", "value_type": Order}
+    with ThreadPoolExecutor(1) as pool, consumer_of(broker.address, "t", **settings) as consumer:
+        pool.submit(consumer.run, handle)
+        sent = send_singly(producer, received, lambda: any(one.attempt == 2 for one in taken))
+    assert received == [Order(**value) for value in sent]
+
+
 @pytest.mark.parametrize("setting", ["key_deserializer", "value_deserializer", "value_type"])
-def test_deserializers_and_types_stay_off_the_io_thread(broker, producer, taken, setting):
+def test_deserializers_and_validators_stay_off_the_io_thread(broker, producer, taken, setting):
     received, threads = [], set()
 
     def deserialize(data):
         threads.add(threading.current_thread().name)
         return data
 
-    settings = {"group_id": "g", setting: Order if setting == "value_type" else deserialize}
+    settings = {"group_id": "g", setting: CheckedOrder if setting == "value_type" else deserialize}
     with ThreadPoolExecutor(1) as pool, consumer_of(broker.address, "t", **settings) as consumer:
         pool.submit(consumer.run, received.append)
         send_singly(producer, received, lambda: len(received) == 10)

@@ -25,7 +25,7 @@ def asked_for(client: Client) -> LeaseAcquirer:
         client.core.coordinator,
         client.core.in_flight,
         client.core.changes,
-        client.ranges.lost.append,
+        client.ranges,
         client.core.dispatcher,
         LeaseBacklog(),
     )
@@ -221,6 +221,11 @@ def with_new_lease(count: int) -> Client:
     return client
 
 
+def short_step(client: Client) -> list:
+    core, now_ms = client.core, client.world.now_ms
+    return core.request_leases(now_ms) if core.read_leases(now_ms) else []
+
+
 def answer_fetch(client: Client) -> None:
     world = client.world
     (fetch,) = client.ranges.build_requests(world.now_ms, world.metadata)
@@ -230,7 +235,7 @@ def answer_fetch(client: Client) -> None:
 def test_short_step_reads_a_lease_and_asks_for_the_next() -> None:
     client = with_new_lease(2)
     core = client.core
-    (ask,) = core.step_leases(client.world.now_ms)
+    (ask,) = short_step(client)
     assert [one.ranges for one in ask.body.held] == [[0, 2]]
     assert core.leases.awaits_new_records
     assert not core.leases.has_fetched_all
@@ -242,7 +247,7 @@ def test_short_step_reads_a_lease_and_asks_for_the_next() -> None:
 
 def test_short_step_is_not_enough_after_a_full_lease() -> None:
     client = with_new_lease(ACQUIRE_RECORDS)
-    client.core.step_leases(client.world.now_ms)
+    short_step(client)
     assert not client.core.leases.awaits_new_records
 
 
@@ -256,6 +261,6 @@ def test_short_step_reads_nothing_after_a_change_that_no_step_has_seen(change) -
         core.stop()
     else:
         core.in_flight.set_isolating(is_isolating=True)
-    core.step_leases(world.now_ms)
+    short_step(client)
     assert client.ranges.build_requests(world.now_ms, world.metadata) == []
     assert not core.leases.awaits_new_records
