@@ -105,6 +105,7 @@ def _export_group(
         group_id,
         group.settings.wire(),
         share_from_start=group.settings.share_from_start,
+        overridden_rate=group.settings.overridden_rate,
     )
     rows = []
     for name in filter(is_mirrored, names):
@@ -324,6 +325,9 @@ def _store_window(
 
 def _settings_of(row: GroupProgress, defaults: Settings) -> Settings:
     settings = altered(defaults, row.settings)
+    if row.overridden_rate is not None:
+        # This needs no feature level: a broker of 0.14.0 forgets it, and keeps the current rate.
+        settings = replace(settings, overridden_rate=row.overridden_rate)
     if row.share_from_start is None:
         return settings
     return replace(settings, share_from_start=row.share_from_start)

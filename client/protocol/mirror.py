@@ -356,6 +356,8 @@ class GroupProgress(Message):
     """
     notes: GroupNotes | None = None
     """Set in the group's first row for each topic. Releases before 0.14.0 leave it out."""
+    overridden_rate: str | None = None
+    """The members' rate that an operator has replaced. Releases before 1.0.0 leave it out."""
 
     @property
     def may_be_cut(self) -> bool:

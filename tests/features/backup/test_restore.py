@@ -52,6 +52,19 @@ def test_records_settings_groups_and_dead_letters_come_back(site):
         assert sorted(work(target, 4)) == [b"0", b"1", b"1", b"2"]
 
 
+def test_an_operators_rate_outlasts_a_restore(site):
+    settings = {"group_id": "g", "rate": "20/s", "replace_group_settings": True}
+    with site.source() as source, site.target() as target, Admin(source.address) as admin:
+        make_topic(source.address, "t", 1)
+        with consumer_of(source.address, "t", **settings) as consumer:
+            consumer.commit(read(consumer, 1))
+        admin.alter_group("g", rate="5/s")
+        site.now(source)
+        site.restore(target)
+        with consumer_of(target.address, "t", **settings) as consumer:
+            assert consumer.group_settings()["rate"] == "5/s"
+
+
 def test_a_deleted_topic_comes_back_and_no_other_records_are_touched(site):
     with site.source() as source, Admin(source.address) as admin:
         make_topic(source.address, "t", 2)

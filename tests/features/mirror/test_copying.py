@@ -288,6 +288,21 @@ def test_the_lag_grows_while_no_mirror_runs(pair):
     until(lambda: statuses(pair.second)["orders"].lag_seconds > before.lag_seconds + 0.5)
 
 
+def test_an_operators_rate_outlasts_a_failover(pair):
+    first, second = pair.first, pair.second
+    make_topic(first.address, "orders", 1)
+    settings = {"group_id": "billing", "rate": "20/s", "replace_group_settings": True}
+    with pair.mirror(topics="orders"):
+        with consumer_of(first.address, "orders", **settings) as consumer:
+            consumer.commit(read(consumer, 1))
+        until(lambda: second.committed("billing"))
+        first.admin.alter_group("billing", rate="5/s")
+        until(lambda: second.admin.describe_group("billing").settings["rate"] == "5/s")
+    pair.lose_first()
+    with consumer_of(second.address, "orders", **settings) as consumer:
+        assert consumer.group_settings()["rate"] == "5/s"
+
+
 def test_groups_keep_unfinished_records_and_their_dead_letters(pair):
     first, second = pair.first, pair.second
     make_topic(first.address, "orders", 6)
