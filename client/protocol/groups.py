@@ -239,6 +239,8 @@ class GroupHeartbeatRequest(Message):
     """Names the call for which a `moving` partition waits, while there is one."""
     in_slow_calls: tuple[tuple[bytes, Int64], ...] = ()
     """The (topic UUID, partition) pairs that have a record in a call of over a second."""
+    last_rate: str | None = None
+    """In a rejoin, the rate that the group had. It applies only if the group has been deleted."""
 
 
 class GroupHeartbeatResponse(Message):

@@ -216,6 +216,7 @@ class Member:
         self.wait_ms = FIRST_WAIT_MS
         self._client_id = client_id
         self._settings = settings
+        self._names_rate = settings.rate is not None
         self._new_id = new_id
         self._backoff = backoff
         self._rng = rng
@@ -647,6 +648,7 @@ class Member:
             postpones=self.postpones,
             host=self.host,
             pid=self.pid,
+            last_rate=self.group_settings.rate if is_joining and self._names_rate else None,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:

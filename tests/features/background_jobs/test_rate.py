@@ -175,6 +175,22 @@ def test_an_operators_rate_outlasts_members_whose_rate_has_not_changed(tmp_path,
         assert rate_after_start("20/s") == "20/s"
 
 
+@pytest.mark.parametrize("change", ["deleted", "deployed"])
+def test_a_rejoining_member_restores_its_rate_only_in_a_deleted_group(broker, change):
+    fill(broker, 1)
+    settings = {"rate": "20/s", "ack_policy": "commit", "max_processing_ms": 1_000}
+    with member(broker, **settings) as consumer, Admin(broker.address) as admin:
+        until(lambda: consumer.poll(0.1))
+        until(lambda: not admin.describe_group("g").members)  # it has stopped polling
+        if change == "deleted":
+            admin.delete_group("g")
+        else:
+            member(broker, rate="7/s", replace_group_settings=True).close()
+        until(lambda: consumer.poll(0.1))
+        expected = "20/s" if change == "deleted" else "7/s"
+        assert admin.describe_group("g").settings["rate"] == expected
+
+
 def test_no_permit_outlives_the_applications_pause(broker):
     fill(broker, 2)
     with member(broker, rate="1/h") as consumer:
