@@ -159,6 +159,8 @@ class Member:
     """Grows with each `resume_group` that the coordinator reports."""
     _outputs: tuple[str, ...] = ()
     _calls = 0
+    _last_rate: str | None = None
+    """The group's latest rate, if this consumer has named a rate."""
     is_alone = False
     """Whether the coordinator has said that the group has no other member."""
     moving: frozenset[Key] = frozenset()
@@ -216,7 +218,6 @@ class Member:
         self.wait_ms = FIRST_WAIT_MS
         self._client_id = client_id
         self._settings = settings
-        self._names_rate = settings.rate is not None
         self._new_id = new_id
         self._backoff = backoff
         self._rng = rng
@@ -530,6 +531,8 @@ class Member:
         """Adopt the group's settings, and use their values for any future rejoin."""
         if settings != self.group_settings:
             self._warn_if_rate_is_overridden(settings.rate or "")
+            if self._settings.rate is not None or self._last_rate is not None:
+                self._last_rate = settings.rate
             named = structs.asdict(self._settings).items()
             altered = {name: getattr(settings, name) for name, value in named if value is not None}
             # A rejoin with an operator's rate would look like a new deployment that has adopted it.
@@ -648,7 +651,7 @@ class Member:
             postpones=self.postpones,
             host=self.host,
             pid=self.pid,
-            last_rate=self.group_settings.rate if is_joining and self._names_rate else None,
+            last_rate=self._last_rate if is_joining else None,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:
