@@ -1,13 +1,14 @@
 """`ringlog bench workers`: the CPU time that `ringlog worker` takes for each kind of function.
 
-A run is a whole process that reads six partitions of JSON orders to their end, in a new group. A
-figure is the least CPU time of the runs, less that of the same command on an empty topic. Imports
-are left out of both, because their time varies by more than a quick function's records take.
+A run is a whole process that reads six partitions of JSON orders to their end, in a new group. The
+same command then runs on an empty topic, and a figure is the median of those pairs' differences.
+Imports are left out, because their time varies by more than a quick function's records take.
 """
 
 import dataclasses
 import os
 import random
+import statistics
 import subprocess
 import sys
 import uuid
@@ -68,10 +69,13 @@ def measure(folder: Path | None, *, records: int, runs: int) -> Grid:
             times_s[name].append((_run(address, name, _FULL), _run(address, name, _EMPTY)))
     rows = {}
     for name, pairs in times_s.items():
-        full_s = min(full.after_imports_s for full, _ in pairs)
-        empty_s = min(empty.after_imports_s for _, empty in pairs)
+        # The start costs as much as the records, and a machine's speed drifts. So a difference is
+        # only meaningful between two runs that follow each other.
+        work_s = statistics.median(
+            full.after_imports_s - empty.after_imports_s for full, empty in pairs
+        )
         start_s = min(empty.whole_s for _, empty in pairs)
-        rows[name] = {"cpu_us": (full_s - empty_s) * 1e6 / records, "start_ms": start_s * 1e3}
+        rows[name] = {"cpu_us": work_s * 1e6 / records, "start_ms": start_s * 1e3}
     columns = {"cpu_us": "µs for a record", "start_ms": "ms to start and stop"}
     return Grid(f"A worker's CPU time on {records:,} JSON orders", columns, rows)
 

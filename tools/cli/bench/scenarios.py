@@ -258,7 +258,7 @@ def _handlers(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome
 def _workers(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the CPU time of typed workers, stages and idempotent handlers.
 
-    Each runs as a whole `ringlog worker` process, and its least time counts.
+    Each runs as a whole `ringlog worker` process, and its median time counts.
     """
     return of_grids({"workers": workers.measure(data_dir, **sizes)})
 
