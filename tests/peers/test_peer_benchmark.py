@@ -81,9 +81,11 @@ def test_json_jobs_compare_kafka_with_both_codecs(tmp_path):
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
     jobs = json.loads(done.stdout)["json_jobs"]
-    assert list(jobs) == ["ingest", "group", "batches", "replay"]
-    for job in jobs.values():
-        assert [side["name"] for side in job["sides"]][-2:] == ["Kafka, json", "Kafka, msgspec"]
+    of_workers = ["worker", "typed worker", "batches", "typed batches"]
+    assert list(jobs) == ["ingest", "group", *of_workers, "replay"]
+    for name, job in jobs.items():
+        before_last = "ringlog" if name in of_workers else "Kafka, json"
+        assert [side["name"] for side in job["sides"]][-2:] == [before_last, "Kafka, msgspec"]
 
 
 def test_three_encrypted_replicas_are_compared(tmp_path):

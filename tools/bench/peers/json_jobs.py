@@ -2,7 +2,7 @@
 
 Each read is timed from its first record, and a group's read ends with its commit. Every run adds up
 a field of all values, and the sum is checked. In a group, every side calls a handler for that.
-Batches are timed from the first call to the last, because ringlog's side is a whole worker process.
+A worker's jobs are timed from the first call to the last, because ringlog's side is a process.
 """
 
 import json
@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import confluent_kafka
 import msgspec
@@ -22,7 +22,7 @@ import msgspec
 from ringlog.client import BatchProducer, Consumer, Record
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.jobs.workers import worker_environment
-from ringlog.tools.bench.peers import batch_job
+from ringlog.tools.bench.peers import worker_job
 from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, invalid
 from ringlog.tools.bench.peers.entrant import Entrant
 from ringlog.tools.bench.peers.kafka_driver import CONSUME_RECORDS, QUEUE_RECORDS, SENDS_PER_POLL
@@ -32,6 +32,26 @@ _Events = Sequence[dict[str, Any]]
 _CODECS: dict[str, tuple[Callable[[object], object], Callable[[bytes], Any]]] = {
     "json": (json.dumps, json.loads),
     "msgspec": (msgspec.json.Encoder().encode, msgspec.json.Decoder().decode),
+}
+
+
+class _Function(NamedTuple):
+    """What a worker's job calls."""
+
+    name: str
+    """A method of `worker_job.CallTally`."""
+    takes_list: bool
+    decode: Callable[[bytes], Any]
+    """How Kafka's side makes a value."""
+
+
+_decode_dict = msgspec.json.Decoder().decode
+_decode_event = msgspec.json.Decoder(worker_job.Event).decode
+_WORKER_JOBS = {
+    "worker": _Function("add_dict", takes_list=False, decode=_decode_dict),
+    "typed worker": _Function("add_dataclass", takes_list=False, decode=_decode_event),
+    "batches": _Function("add_dicts", takes_list=True, decode=_decode_dict),
+    "typed batches": _Function("add_dataclasses", takes_list=True, decode=_decode_event),
 }
 
 
@@ -113,20 +133,22 @@ class _RinglogJobs(_Jobs):
             consumer.commit()
             return tally.rate()
 
-    def batches(self) -> float:
-        words = ["worker", f"{batch_job.__name__}:add", "--batch", str(CONSUME_RECORDS)]
+    def work(self, function: _Function) -> float:
+        words = ["worker", f"{worker_job.__name__}:tally.{function.name}"]
+        words += ["--batch", str(CONSUME_RECORDS)] if function.takes_list else []
         words += ["--topic", self.topic, "--group", uuid.uuid4().hex, "--until-end"]
+        expected = {worker_job.EXPECTED_VARIABLE: str(len(self.events))}
         done = subprocess.run(
             [sys.executable, "-m", "ringlog", *words],
-            env=worker_environment(self.address),
+            env=worker_environment(self.address) | expected,
             capture_output=True,
             text=True,
             check=False,
         )
         if done.returncode:
             raise invalid(f"the worker has failed: {done.stderr[-500:]}")
-        count, total, seconds = done.stdout.split()
-        return _checked_rate(self.events, int(count), int(total), float(seconds))
+        left, total, seconds = done.stdout.split()
+        return _checked_rate(self.events, len(self.events) - int(left), int(total), float(seconds))
 
     def replay(self) -> float:
         tally = _Tally(self.events)
@@ -185,16 +207,20 @@ class _KafkaJobs(_Jobs):
                 consumer.assign([partition(self.topic, number, 0) for number in range(PARTITIONS)])
             yield consumer
 
-    def batches(self, codec: str) -> float:
-        tally = batch_job.BatchTally()
-        _, decode = _CODECS[codec]
+    def work(self, function: _Function) -> float:
+        tally = worker_job.CallTally(len(self.events))
+        call, decode = getattr(tally, function.name), function.decode
         with self._reader(in_group=True) as consumer:
-            while left := len(self.events) - tally.count:
-                if not (messages := consumer.consume(min(CONSUME_RECORDS, left), TIMEOUT_S)):
+            while tally.left > 0:
+                if not (messages := consumer.consume(min(CONSUME_RECORDS, tally.left), TIMEOUT_S)):
                     break
-                tally.add([decode(message.value()) for message in messages])
+                if function.takes_list:
+                    call([decode(message.value()) for message in messages])
+                else:
+                    for message in messages:
+                        call(decode(message.value()))
             consumer.commit(asynchronous=False)
-        return _checked_rate(self.events, tally.count, tally.total, tally.seconds)
+        return _checked_rate(self.events, len(self.events) - tally.left, tally.total, tally.seconds)
 
     def read(self, codec: str, *, in_group: bool) -> float:
         tally = _Tally(self.events)
@@ -230,7 +256,7 @@ def measure(entrants: Sequence[Entrant], runs: int) -> dict[str, Comparison]:
     sides = {
         "ingest": [Side("ringlog", ours.ingest)],
         "group": [Side("ringlog, run", ours.run), Side("ringlog, poll", ours.poll)],
-        "batches": [Side("ringlog", ours.batches)],
+        **{job: [Side("ringlog", partial(ours.work, call))] for job, call in _WORKER_JOBS.items()},
         "replay": [Side("ringlog", ours.replay)],
     }
     for entrant in entrants:
@@ -242,8 +268,9 @@ def measure(entrants: Sequence[Entrant], runs: int) -> dict[str, Comparison]:
             name = f"{entrant.broker.name}, {codec}"
             sides["ingest"].append(Side(name, partial(theirs.ingest, codec)))
             sides["group"].append(Side(name, partial(theirs.read, codec, in_group=True)))
-            sides["batches"].append(Side(name, partial(theirs.batches, codec)))
             sides["replay"].append(Side(name, partial(theirs.read, codec, in_group=False)))
+        for job, call in _WORKER_JOBS.items():
+            sides[job].append(Side(f"{entrant.broker.name}, msgspec", partial(theirs.work, call)))
     value_bytes = len(msgspec.json.encode(events)) // len(events)
     run = partial(compare, runs=runs, records=len(events), value_bytes=value_bytes)
     return {job: run(f"{job}, with JSON values", sides[job]) for job in sides}
