@@ -23,7 +23,7 @@ from ringlog.client.producer.sync import BatchProducer, Transaction
 from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.record import Record
 from ringlog.client.runtime.config import check_function
-from ringlog.client.runtime.current_records import current_records
+from ringlog.client.runtime.current_records import records_of_call
 
 try:
     from opentelemetry import context, propagate, trace
@@ -202,7 +202,7 @@ def _carrier(record: Record) -> dict[str, str]:
 
 def _span_for(arguments: Sequence[object]) -> AbstractContextManager[object]:
     """Return the span for a handler's call. A typed function outside a worker gets none."""
-    for given in (*arguments, current_records.get()):
+    for given in (*arguments, records_of_call()):
         if isinstance(given, Record):
             return process_span(given)
         if isinstance(given, list) and given and isinstance(given[0], Record):

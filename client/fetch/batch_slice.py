@@ -6,7 +6,7 @@ not be reused at once.
 """
 
 from ringlog.client.record import Record
-from ringlog.storage.records.lazy import LazyRecords
+from ringlog.storage.records.lazy import LazyRecords, Parser
 
 
 class BatchSlice:
@@ -19,9 +19,9 @@ class BatchSlice:
         self._first = first
         self._count = count
 
-    def read(self) -> list[Record]:
+    def read(self, parse: Parser | None = None) -> list[Record]:
         """Decode the records again."""
-        return self._batch.parsed(self._first, self._count, None)
+        return self._batch.parsed(self._first, self._count, parse)
 
 
 Keys = list[bytes | None] | BatchSlice

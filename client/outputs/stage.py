@@ -238,7 +238,7 @@ class OutputStage:
 
     def _keep_batch(self, result: object, batches: Batches) -> None:
         blocks = list(_blocks_of(batches.spans))
-        records = batches.records
+        records = list(batches.records)
         if self._in_flight.keeps_keys:
             records = list(map(self._with_stored_key, blocks, records))
         result = serialized_batch(result, records, is_changed=batches.is_changed)

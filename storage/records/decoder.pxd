@@ -31,6 +31,7 @@ cdef class _Reader:
     cdef inline bytes content(self, Size at, Size size)
 
     cdef inline int check_headers(self) except -1 nogil
+    cdef inline Flag has_header(self, str name) except -1
     cdef inline int copy_headers(self, _Column names, _Column contents) except -1
     cdef tuple read_headers(self, tuple previous)
     cdef inline tuple _read_header(self, tuple previous, Size index)

@@ -3,6 +3,7 @@
 Two groups with their own brokers go through one random script on a simulated clock. The members of
 the second never take slices. The script names the records at which something happens. Partitions
 take turns at other points with slices, so a script whose events affect the whole member uses one.
+In the first group, the handler may also get values without records.
 """
 
 import asyncio
@@ -14,6 +15,8 @@ import pytest
 
 from ringlog.client import AsyncConsumer, RejectRecord, TopicPartition
 from ringlog.client.consumer import record_decoder
+from ringlog.client.consumer.handlers.value_handler import ValueHandler
+from ringlog.client.runtime import current_records
 from ringlog.storage.records.codec import encode_batch
 from tests.features.failures import lockstep
 from tests.features.failures.test_order_under_faults import Died, crash
@@ -72,7 +75,8 @@ class Script:
 class Group:
     """Plays a script, and notes every call of the handler."""
 
-    def __init__(self, loop, script):
+    def __init__(self, loop, script, *, takes_values):
+        self._takes_values = takes_values
         self.loop = loop
         self.script = script
         self.calls = defaultdict(list)
@@ -122,8 +126,20 @@ class Group:
 
     def _run(self, consumer, number):
         blocking = lockstep.BlockingConsumer(consumer)
+
+        def handle(record):
+            self._handle(consumer, number, record)
+
+        def handle_value(value):
+            record = (
+                current_records.current_records.get()()
+            )  # `records_of_call` would end the values
+            assert record.value is value
+            handle(record)
+
+        handler = ValueHandler(handle, handle_value) if self._takes_values else handle
         try:
-            blocking.run(lambda record: self._handle(consumer, number, record), until_end=True)
+            blocking.run(handler, until_end=True)
         except Exception as error:
             if "its process died" not in str(error):
                 raise
@@ -194,7 +210,7 @@ class Group:
         return found
 
 
-def play(seed, *, takes_slices):
+def play(seed, *, takes_slices, takes_values=False):
     """Return the group, and the places of the records that came in slices."""
     in_slices = set()
     take_slice = record_decoder.RecordDecoder.take_slice
@@ -204,12 +220,22 @@ def play(seed, *, takes_slices):
         in_slices.update((one.partition, one.offset) for one in records)
         return records
 
+    take_values = record_decoder.RecordDecoder.take_values
+
+    def note_values(*arguments, **options):
+        if values := take_values(*arguments, **options):
+            (first,) = values.firsts
+            in_slices.update((first.partition, first.offset + at) for at in range(len(values)))
+        return values
+
     with virtual_loop(2, seed) as loop, pytest.MonkeyPatch.context() as patch:
         loop.delays_ms = (1,)
         patch.setattr(record_decoder, "SLICE_BYTES", 2_000)
         patch.setattr(record_decoder, "RAW_SLICE_BYTES", 10_000)
         patch.setattr(record_decoder.RecordDecoder, "take_slice", take_if_allowed)
-        group = Group(loop, Script(seed))
+        patch.setattr(record_decoder.RecordDecoder, "take_values", note_values)
+        patch.setattr(current_records, "_has_reader", False)
+        group = Group(loop, Script(seed), takes_values=takes_values)
         loop.run_until_complete(group.play())
     return group, in_slices
 
@@ -222,15 +248,16 @@ def _quiet_log(caplog):
 
 @seeds(*range(len(EVENTS)), 433683433)  # the last one seeks while a key queue is read again
 def test_the_same_records_are_delivered_acked_and_blamed(seed):
-    group, _ = play(seed, takes_slices=True)
     reference, _ = play(seed, takes_slices=False)
-    assert group.deliveries() == reference.deliveries()
-    assert group.dead_letters() == reference.dead_letters()
+    for takes_values in (False, True):
+        group, _ = play(seed, takes_slices=True, takes_values=takes_values)
+        assert group.deliveries() == reference.deliveries()
+        assert group.dead_letters() == reference.dead_letters()
 
 
 def test_every_event_happens_in_a_slice():
     events = Counter()
     for seed in range(len(EVENTS)):
-        group, in_slices = play(seed, takes_slices=True)
+        group, in_slices = play(seed, takes_slices=True, takes_values=True)
         events.update(event for place, event in group.script.events.items() if place in in_slices)
     assert events.keys() == set(EVENTS)

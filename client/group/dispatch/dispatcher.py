@@ -26,7 +26,9 @@ from collections.abc import Callable, Collection, Sequence
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
 from ringlog.client.fetch.sorted_records import Entry, Kind, Line
+from ringlog.client.fetch.value_records import ValueRecords
 from ringlog.client.group.acks.in_flight import InFlightRecords
+from ringlog.client.group.acks.in_flight_blocks import Span
 from ringlog.client.group.dispatch.prefetching import Prefetching
 from ringlog.client.group.dispatch.quarter import Quarter
 from ringlog.client.group.dispatch.shared_quota import SharedQuota
@@ -312,6 +314,21 @@ class Dispatcher:
             return False
         self.sort()
         return self._first(tuple(Kind), Source.OLDEST, held) is None
+
+    def next_values(self, most: int) -> tuple[ValueRecords, list[Span]] | None:
+        """Remove the queued values if they are the next batch, and return them with their spans."""
+        values = self._prefetched.values
+        if values is None or len(values) != min(most, len(self._prefetched)):
+            return None
+        if self.takes_turns or self._pacing.is_active or self._sorted.entries:
+            return None
+        spans = []
+        for first in values.firsts:
+            if (block := self._in_flight.block_of(first)) is None or not block.is_untouched:
+                return None
+            spans.append(Span(block, 0, block.size))
+        self._prefetched.remove_values()
+        return values, spans
 
     def next_batch(self, most: int, now_ms: int) -> list[Record] | None:
         """Remove the records for the next batch, or return None if it must wait for a prefetch.

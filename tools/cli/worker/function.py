@@ -47,6 +47,11 @@ class Function(NamedTuple):
         kind = bare(self.annotation)
         return get_origin(kind) or kind
 
+    @property
+    def takes_values(self) -> bool:
+        """Whether its calls need nothing of a record but the value."""
+        return self.parameter_class not in (Record, Envelope) and not self.has_output
+
     def handler(self, reject: Callable[[Record, Exception], object]) -> Callable[[Record], object]:
         """Return the handler for a consumer's `run`. `reject` dead-letters a record."""
         call = self._call_for_output if self.has_output else self.call

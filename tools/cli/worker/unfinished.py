@@ -43,11 +43,23 @@ class UnfinishedCalls:
     def __init__(self) -> None:
         self._running_threads: set[int] = set()
         self._was_cancelled = False
-        self.latest: Call | None = None
+        self._latest: Call | None = None
+        self.running_value: Callable[[], Record | None] = lambda: None
+        """Returns the record of a running call that the consumer makes without `tracking`."""
         self.on_duration: Callable[[float], None] | None = None
         """Gets the seconds that each call took, even if it failed. Any thread may call it."""
         self.on_error: Callable[[Exception], None] = lambda _: None
         """Gets the exception of each call that has failed."""
+
+    @property
+    def latest(self) -> Call | None:
+        """The call that began last.
+
+        A call without `tracking` follows a tracked one within milliseconds, and shares its time.
+        """
+        record = self.running_value()
+        call = self._latest
+        return call if record is None or call is None else Call(record, call.began_s)
 
     def _note_end(self, call: Call) -> None:
         if self.on_duration is not None:
@@ -57,7 +69,7 @@ class UnfinishedCalls:
         """Wrap a blocking handler."""
 
         def handle(given: Record | list[Record]) -> object:
-            call = self.latest = Call(None if isinstance(given, list) else given, time.monotonic())
+            call = self._latest = Call(None if isinstance(given, list) else given, time.monotonic())
             thread = threading.get_ident()
             self._running_threads.add(thread)
             try:
@@ -88,7 +100,7 @@ class UnfinishedCalls:
                 self._note_end(call)
 
         def handle(given: Record | list[Record]) -> object:
-            call = self.latest = Call(None if isinstance(given, list) else given, time.monotonic())
+            call = self._latest = Call(None if isinstance(given, list) else given, time.monotonic())
             result = handler(given)
             return finish(call, result) if isinstance(result, CoroutineType) else result
 
@@ -108,7 +120,7 @@ class UnfinishedCalls:
             failure = error
             raise
         finally:
-            if self._running_threads or self._was_cancelled:
+            if self._running_threads or self._was_cancelled or self.running_value() is not None:
                 code = exit_code() if failure is None else Exit.FAILED
                 timer = threading.Timer(EXIT_WAIT_S, _exit, [failure, code])
                 timer.daemon = True
