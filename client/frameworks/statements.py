@@ -6,11 +6,11 @@ figures. In those two cases the statements decide.
 """
 
 import re
-from functools import partial
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 from ringlog.client.runtime import db_drivers as drivers
+from ringlog.client.runtime.signal_safe import Lock
 
 _SELECT = re.compile(r"[\s(]*SELECT\b[^;]*;?\s*", re.IGNORECASE)
 _MAY_WRITE = re.compile(r"\bINTO\b|\b(?!(count|sum|min|max|avg|coalesce)\()\w+\(", re.IGNORECASE)
@@ -35,10 +35,7 @@ class _Seen(NamedTuple):
 class _Transaction:
     """The statements of a connection's current transaction."""
 
-    def __init__(self) -> None:
-        self.begin(None)
-
-    def begin(self, writes_before: drivers.WriteCount | None) -> None:
+    def __init__(self, writes_before: drivers.WriteCount | None) -> None:
         self.writes_before = writes_before
         self.seen = _Seen()
         self.has_statements = False
@@ -84,22 +81,20 @@ class _Transaction:
 
 
 _transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
+"""By the pool's proxy of a connection, which the connection's copies share in SQLAlchemy 1.4."""
+_engines: WeakSet[Any] = WeakSet()
+_listening = Lock()
 
 
 def follow(connection: Any, *, is_about_to_write: bool) -> None:
     """Note the statements of the transaction that a connection has just begun."""
-    from sqlalchemy import event
-
-    transaction = _transactions.get(connection)
-    if transaction is None:  # a session may be bound to a lasting connection
-        transaction = _transactions[connection] = _Transaction()
-        # In SQLAlchemy 1.4, the listeners also hear copies of the connection, which are no keys.
-        event.listen(connection, "before_cursor_execute", partial(_before, transaction))
-        event.listen(connection, "after_cursor_execute", partial(_after, transaction))
+    if connection.engine not in _engines:
+        _listen(connection.engine)
     driver = connection.connection.dbapi_connection
     # On MySQL the count takes a query, which a transaction that begins with a write can spare.
     is_spared = is_about_to_write and drivers.is_mysql(driver)
-    transaction.begin(None if is_spared else drivers.count_writes(driver))
+    writes_before = None if is_spared else drivers.count_writes(driver)
+    _transactions[connection.connection] = _Transaction(writes_before)
 
 
 def _text_of(statement: object) -> str:
@@ -107,22 +102,33 @@ def _text_of(statement: object) -> str:
     return statement if isinstance(statement, str) else ""
 
 
-def _before(transaction: _Transaction, *arguments: Any) -> None:
-    _connection, _cursor, statement, _values, _context, is_many = arguments
-    transaction.before(_text_of(statement), is_many=is_many)
+def _listen(engine: Any) -> None:
+    """Listen to an engine, since doing so for each connection costs as much as a small query."""
+    from sqlalchemy import event
+
+    with _listening:
+        if engine not in _engines:
+            event.listen(engine, "before_cursor_execute", _before)
+            event.listen(engine, "after_cursor_execute", _after)
+            _engines.add(engine)
 
 
-def _after(
-    transaction: _Transaction, connection: Any, cursor: Any, statement: str, *_: object
-) -> None:
-    if _CHANGE.match(_text_of(statement)):
+def _before(connection: Any, *arguments: Any) -> None:
+    _cursor, statement, _values, _context, is_many = arguments
+    if transaction := _transactions.get(connection.connection):
+        transaction.before(_text_of(statement), is_many=is_many)
+
+
+def _after(connection: Any, cursor: Any, statement: str, *_: object) -> None:
+    transaction = _transactions.get(connection.connection)
+    if transaction and _CHANGE.match(_text_of(statement)):
         transaction.after_change(statement, cursor, connection.dialect.name)
 
 
 def may_have_written(connection: Any) -> bool:
     """Return False if a rollback of the connection would discard only reads and locks."""
     driver = connection.connection.dbapi_connection
-    if (transaction := _transactions.get(connection)) is None:
+    if (transaction := _transactions.get(connection.connection)) is None:
         return drivers.may_have_written(driver, None)
     if not drivers.is_in_transaction(driver):
         return False

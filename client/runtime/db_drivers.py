@@ -12,8 +12,9 @@ _MYSQL_IN_TRANSACTION = 1
 _CURSOR = "ringlog.cursor"
 # A transaction gets its id at its first write or row lock. A write also holds a stronger lock on
 # its table than a row lock does, and DDL holds a lock on a table or on another object.
+_POSTGRESQL_ID = "SELECT 1 WHERE txid_current_if_assigned() IS NOT NULL"
 _POSTGRESQL_WRITES = """
-SELECT 1 FROM pg_locks WHERE txid_current_if_assigned() IS NOT NULL AND pid = pg_backend_pid()
+SELECT 1 FROM pg_locks WHERE pid = pg_backend_pid()
 AND (locktype = 'object' OR locktype = 'relation'
      AND mode NOT IN ('AccessShareLock', 'RowShareLock', 'SIReadLock')) LIMIT 1
 """
@@ -118,7 +119,8 @@ def has_written(driver: Any, writes_before: WriteCount | None) -> bool | None:
 
 def has_postgresql_writes(driver: Any) -> bool:
     """Like `has_written`, for any connection that is known to be PostgreSQL's."""
-    return bool(_query(driver, _POSTGRESQL_WRITES))
+    # Even planning the second query takes longer than a handler's usual read.
+    return bool(_query(driver, _POSTGRESQL_ID) and _query(driver, _POSTGRESQL_WRITES))
 
 
 def may_have_written(driver: Any, writes_before: WriteCount | None) -> bool:

@@ -12,6 +12,7 @@ import sqlalchemy as sa
 from flask import g
 
 from ringlog.client import Admin, BatchProducer, InvalidArgument, UnknownTopic
+from ringlog.client.runtime import db_drivers
 from tests.features.frameworks.test_flask import MYSQL, driver, each_database, insert, run, shop
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.mariadb import count_as_mysql
@@ -310,3 +311,13 @@ def test_a_connection_in_g_may_lock_a_row_after_an_earlier_calls_write(broker, s
 
     with closing(shop.connect()) as g.db:
         assert run(broker, handle, 2) == []
+
+
+@pytest.mark.parametrize("driver", ["psycopg"])
+def test_a_read_costs_one_cheap_query(broker, shop, monkeypatch):
+    queries, query = [], db_drivers._query
+    monkeypatch.setattr(db_drivers, "_query", lambda *args: queries.append(args[1]) or query(*args))
+    make_topic(broker.address, "t", 3)
+    with consumer_of(broker.address, "t", group_id="g") as consumer:
+        consumer.run(lambda _record: shop.session.get(shop.Item, 1), until_end=True)
+    assert queries == [db_drivers._POSTGRESQL_ID] * 3
