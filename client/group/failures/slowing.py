@@ -87,8 +87,10 @@ class BatchSize:
         """The limit, or None while batches are full."""
         self._was_halved = False
         """Whether a batch has been halved since a full one last succeeded."""
+        self._fails_since_ms = 0
+        """When a batch first waited, since a full one last succeeded."""
         self._stays = False
-        """Whether that has happened twice running, so that a success keeps the size for a time."""
+        """Whether a success keeps the size for a time."""
         self._halve_ms = 0
         self._full_ms = 0
 
@@ -103,7 +105,11 @@ class BatchSize:
         if self.waits_since_ms is None:
             self.waits_since_ms = now_ms
             self._halve_ms = now_ms + period_ms
-            self._stays = self._was_halved
+            if not self._was_halved:
+                self._fails_since_ms = now_ms
+            # Halving twice running may mean that full batches are too large, or only that a server
+            # flaps. Small batches would slow down its recovery, so this waits for a minute.
+            self._stays = now_ms >= self._fails_since_ms + MIN_STAY_MS
         if now_ms >= self._halve_ms or (self._was_halved and not call.response.is_rate_limit):
             self._size = (len(call.records) + 1) // 2
             self._was_halved = True
