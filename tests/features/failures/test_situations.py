@@ -156,10 +156,16 @@ def test_a_keys_success_ends_its_hour():
 
 
 @pytest.mark.parametrize(
-    "bad", [range(20, 170), [*range(0, 327, 3), 327, 328, 329]], ids=["a run", "scattered"]
+    ("count", "bad", "error"),
+    [
+        (330, range(20, 170), http(404)),
+        (330, [*range(0, 327, 3), 327, 328, 329], http(404)),
+        (20, range(2, 18, 3), ConnectionRefusedError),
+    ],
+    ids=["a run", "scattered", "dead hosts"],
 )
-def test_a_job_ends_although_only_bad_records_are_left(bad):
-    """They are more than the job's allowance, but many others have succeeded since they failed."""
+def test_a_job_ends_although_only_bad_records_are_left(count, bad, error):
+    """They are more than the job's allowance, but others have succeeded since they failed."""
 
     class Job(World):
         def start(self, consumer, _form):
@@ -171,8 +177,8 @@ def test_a_job_ends_although_only_bad_records_are_left(bad):
             self._send = lambda _: None
             return asyncio.create_task(consumer.run(handle, until_end=True))
 
-    world = outcome(Scenario(330, always(bad, http(404))), "", kind=Job)
-    assert sorted(world.stored) == sorted(set(range(330)) - set(bad))
+    world = outcome(Scenario(count, always(bad, error)), "", kind=Job)
+    assert sorted(world.stored) == sorted(set(range(count)) - set(bad))
     assert len(world.dead_letters()) == len(set(bad))
 
 
@@ -243,6 +249,17 @@ def test_a_batch_with_a_record_that_always_times_out_is_halved_after_three_secon
     assert sorted(world.stored) == list(range(1, 8))
     assert {size for is_late, size in sizes if not is_late} == {8}
     assert [size for is_late, size in sizes if is_late][:4] == [8, 4, 2, 1]
+
+
+def test_batches_are_full_again_after_a_server_has_flapped():
+    def error(_number, now_s):
+        return ConnectionError() if now_s < 20 and (now_s < 8 or world.stored) else None
+
+    with virtual_loop(1) as loop:
+        world = World(loop, Scenario(3_000, error))
+        world.run("async batches", "ordered")
+    assert sorted(world.stored) == list(range(3_000))
+    assert world.calls < 60
 
 
 def test_batches_go_on_while_one_key_in_a_hundred_is_down():
