@@ -420,6 +420,9 @@ class Dispatcher:
             self._quarter.charge_time(self._member.handlers, began_ms, now_ms, gap_ms=self._gap.ms)
         if will_wait:
             self._waiting_at_failure = self._in_flight.waiting_delivered
+            # A crash charges attempts to many records at once, and their tenant may be down. If all
+            # those retries went first, each would double the gap.
+            self._owes_new_record |= record.attempt > 1 and not has_waited
             # A batch has one permit for all that it names, and its other records have needed that.
             is_named = call.source is FailureSource.BAD_RECORDS
             if not is_named or (has_waited and began_ms != self._charged_batch_ms):

@@ -248,6 +248,8 @@ def outcome_of(fault, error, form, settings, keys, seed=None):
     loop.delays_ms = (5,)
     with pytest.MonkeyPatch.context() as patch, contextlib.closing(loop):
         loop.install(patch)
+        # After its outage, a long run's records take no time, and each lets the loop go round.
+        patch.setattr("tests.property.virtual_loop.MAX_BUSY_ITERATIONS", 30_000)
         for name in ("call_series", "bursts"):  # the second is the module's name in 0.14.0
             if module := sys.modules.get(f"ringlog.client.consumer.handlers.{name}"):
                 patch.setattr(module, "monotonic_ns", lambda: loop.bench.clock_ms * 10**6)
