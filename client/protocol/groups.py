@@ -436,6 +436,8 @@ class AcquireRequest(Message):
     """The most waiting records to lease while there are others, or -1 for no limit."""
     max_bytes: Int64 = 0
     """The most bytes of records that may come with the leases. The broker sends at most 16 KiB."""
+    is_sample: bool = False
+    """Whether to lease the newest records and some at random, instead of the oldest."""
 
 
 class Acquired(Message):

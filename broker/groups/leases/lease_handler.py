@@ -42,6 +42,7 @@ from ringlog.broker.groups.state.lease_policy import (
     isolation_batch,
     needs_final_check,
     return_unsent,
+    sample,
     unreported_leases,
 )
 from ringlog.broker.groups.state.ledger import Ledger
@@ -500,6 +501,10 @@ class LeaseHandler:
         if holds.batch or self._group.pause is not None:
             return []
         self._limit.prune(self._group.membership.members)
+        if request.is_sample and self._has_suspects and not holds.ordinary:
+            for key in self._wanted_keys(request):
+                if leased := self._sample(key, request, request.max_records, may_isolate=True):
+                    return self._grant(key, request.member_id, leased)
         found = []
         if self._limit.takes_break(request.member_id, self._context.runtime.monotonic_ms()):
             found = self._lease_from(self._wanted_keys(request), request, holds, is_break=True)
@@ -541,7 +546,8 @@ class LeaseHandler:
             if (end := self._end(key)) == NO_OFFSET and group.ledger(key).holds:
                 return 0
             batch_size = self._batch_sizer.size(member_id, now_ms, request.handlers)
-            leased = acquire(
+            sampled = self._sample(key, request, count) if skips_waiting else []
+            leased = sampled or acquire(
                 group.ledger(key),
                 member_id,
                 count,
@@ -554,45 +560,75 @@ class LeaseHandler:
                 skips_suspects=is_break,
                 skips_waiting=skips_waiting,
             )
-            self._context.change(self._group_id, leased)
-            if group.membership.is_share_consumer(member_id):
-                for row in leased:
-                    self._locks.restart(key, row.start, row.end)
-            found.extend(self._acquired(key, lease) for lease in leased)
-            if not any(row.is_alone for row in leased):
-                return sum(row.end - row.start for row in leased)
-            self._batch_sizer.note_delivered(member_id, now_ms)
-            self._limit.note_batch(member_id, now_ms)
-            self.serve_waiting_soon()  # other members no longer have to wait
-            return most  # an isolation batch uses the whole quota
+            found.extend(self._grant(key, member_id, leased))
+            if any(lease.is_alone for lease in leased):
+                return most  # an isolation batch uses the whole quota
+            return sum(lease.end - lease.start for lease in leased)
 
         if is_idle and not is_break and keys and self._has_suspect(keys[0], holds):
             spread(keys, most, give)
             return found
         self._scheduler.prune(group.membership.members)
-        if request.most_waiting >= 0:
-            self._lease_others_first(keys, request, give)
+        waiting = self._with_due_waiting(keys) if request.most_waiting >= 0 else []
+        if waiting or request.is_sample:
+            self._lease_others_first(keys, waiting, request, give)
+        if waiting and self._has_suspects:
+            most = max(1, min(most, request.most_waiting))  # it must soon be idle for a batch
         if not found:
             self._schedule(request, self._backlogs(keys, most), most, give)
         return found
 
+    def _grant(self, key: PartitionKey, member_id: str, leased: list[Leased]) -> list[Acquired]:
+        """Store the leases that were chosen in one partition."""
+        self._context.change(self._group_id, leased)
+        if self._group.membership.is_share_consumer(member_id):
+            for lease in leased:
+                self._locks.restart(key, lease.start, lease.end)
+        if any(lease.is_alone for lease in leased):
+            now_ms = self._context.runtime.monotonic_ms()
+            self._batch_sizer.note_delivered(member_id, now_ms)
+            self._limit.note_batch(member_id, now_ms)
+            self.serve_waiting_soon()  # other members no longer have to wait
+        return [self._acquired(key, lease) for lease in leased]
+
+    def _sample(
+        self, key: PartitionKey, request: AcquireRequest, count: int, *, may_isolate: bool = False
+    ) -> list[Leased]:
+        """Choose a sample if the member asks for one, and the group's order allows it."""
+        if not request.is_sample or self._group.settings.retry_order != "continue":
+            return []
+        context, member_id = self._context, request.member_id
+        size = self._batch_sizer.size(member_id, context.runtime.monotonic_ms(), request.handlers)
+        return sample(
+            self._group.ledger(key),
+            member_id,
+            min(count, MAX_ACQUIRED),
+            most_alone=size if may_isolate else 0,
+            high_watermark=self._end(key),
+            now_ms=context.log.now_ms(),
+            rng=context.rng,
+        )
+
+    def _with_due_waiting(self, keys: list[PartitionKey]) -> list[PartitionKey]:
+        wall_ms = self._context.log.now_ms()
+        ledgers = zip(keys, map(self._group.ledger, keys), strict=True)
+        return [key for key, one in ledgers if one.retries and one.due.count_waiting(wall_ms, 1)]
+
     def _lease_others_first(
-        self, keys: list[PartitionKey], request: AcquireRequest, give: _Give
+        self,
+        keys: list[PartitionKey],
+        due: list[PartitionKey],
+        request: AcquireRequest,
+        give: _Give,
     ) -> None:
-        """If waiting records are due beside others, lease only as many as the member wants."""
+        """If waiting records are `due` beside others, lease only as many as the member wants."""
         most, wall_ms = min(request.max_records, MAX_ACQUIRED), self._context.log.now_ms()
-        ledgers = {key: self._group.ledger(key) for key in keys}
-        due = [
-            key
-            for key in keys
-            if ledgers[key].retries and ledgers[key].due.count_waiting(wall_ms, 1)
-        ]
-        if not due or not (others := self._backlogs(keys, most, skips_waiting=True)):
+        if not (others := self._backlogs(keys, most, skips_waiting=True)):
             return
         room = min(request.most_waiting, most)
         for key in self._urgent(due, request) if self._urgent(others, request) else due:
             if room > 0:
-                used = give(key, ledgers[key].due.count_waiting(wall_ms, room))
+                used = give(key, self._group.ledger(key).due.count_waiting(wall_ms, room))
                 room -= used
                 most -= used
         if most > 0:

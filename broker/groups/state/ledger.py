@@ -62,6 +62,7 @@ from ringlog.client.protocol.groups import (
     MAX_METADATA_BYTES,
     NO_OFFSET,
     NOT_SEEN,
+    STILL_WAITING,
     LedgerView,
     Retry,
     Rewinds,
@@ -219,6 +220,11 @@ def max_unsettled_of(group_id: str) -> int:
     Its ranges, of 16 bytes each, are bounded only by the length of the dead-letter topic.
     """
     return _MAX_OFFSET if group_id.endswith(REDRIVE_SUFFIX) else MAX_UNSETTLED
+
+
+def _has_failed(command: Retried) -> bool:
+    """Return False if the records were returned without a call, or their lease was never sent."""
+    return command.not_before_ms > 0 and command.reason not in {"", NOT_SEEN, STILL_WAITING}
 
 
 class Ledger:
@@ -618,7 +624,7 @@ class Ledger:
         waiting = RetryState(command.attempt, command.not_before_ms, command.reason)
         for start, end in pairs(command.ranges):
             for first, last, lease in self.leases.within(start, end):
-                if lease.is_alone and command.attempt > lease.attempt:
+                if lease.is_alone and (command.attempt > lease.attempt or _has_failed(command)):
                     self.harmless.add(first, last)  # after a crash, `LetGo` clears this
             self.retries.put(start, end, waiting)
             self.leases.cut(start, end)

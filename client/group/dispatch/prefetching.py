@@ -7,6 +7,10 @@ Usually the polling thread prefetches only when the queue is empty. It does more
 - If only waiting records are queued, it takes others, because those have most of the calls.
 - While there is a wide gap, it *reads ahead*, to get past a long run of failing records.
 
+In `shared` mode, a read-ahead would take the whole backlog from the other members. They would have
+only waiting records left, and slow down too. So unless a member is alone, it asks the coordinator
+for a small *sample* of the records ahead.
+
 The caller holds the consumer's lock.
 """
 
@@ -30,6 +34,8 @@ TURN_RECORDS = 2_000
 """With more queued records, a partition waits for another to run out, unless its topic has none."""
 MIN_SHARE = 64
 """The fewest records to take from a partition, because its batch may be unpacked for each take."""
+MIN_SAMPLE = 16
+SAMPLE_PER_HANDLER = 4
 LEASE_TIME_MS = 200
 """The time that a member allows for its leases to arrive, before it chooses among them."""
 
@@ -68,6 +74,8 @@ class Prefetching:
         """`fetcher` has the first deliveries, and `ranges` has the retries and the leases."""
         self.is_postponed: Callable[[], bool] = lambda: False
         """Returns True while a deserializer lets no record be taken."""
+        self.needs_sample = False
+        """Whether the next request for leases must ask for a sample."""
         self._choices = choices
         self._member = member
         self._prefetched = prefetched
@@ -154,21 +162,33 @@ class Prefetching:
         return 1
 
     def leases_ahead(self, now_ms: int) -> int:
-        """Return how many records a member in `shared` mode must lease for its read-ahead now.
+        """Return how many records a member in `shared` mode must have to choose among now.
 
         No other member can start those records. So unless the member is alone, it leases them only
         just before a call, and returns them afterwards like any other excess.
         """
         pacing, member = self._pacing, self._member
+        if pacing.reads_ahead and member.is_alone:
+            self.needs_sample = False
+            return READ_AHEAD_RECORDS
         is_about_to_call = (
             self._prefetched.running < member.handlers and now_ms >= pacing.opens_ms - LEASE_TIME_MS
         )
-        if not (pacing.reads_ahead and (member.is_alone or is_about_to_call)):
+        if not (pacing.reads_ahead and is_about_to_call):
             self._leasing_since_ms = None
+            self.needs_sample = False
             return 0
         if self._leasing_since_ms is None:
             self._leasing_since_ms = now_ms
-        return READ_AHEAD_RECORDS
+            self.needs_sample = True
+        return max(MIN_SAMPLE, SAMPLE_PER_HANDLER * member.handlers)
+
+    def take_sample_request(self) -> bool:
+        """Return True if the request that is being sent must ask for a sample."""
+        needs_sample = self.needs_sample
+        self.needs_sample = False
+        # During isolation, a member gets no second lease before its call, so each must be a sample.
+        return needs_sample or (self._in_flight.is_isolating and self._pacing.reads_ahead)
 
     def opens_ms(self, now_ms: int) -> int:
         """Return the end of the gap, or the time at which the read-ahead is leased, if later."""

@@ -1,13 +1,19 @@
 """Choosing records for shared-mode leases and isolation batches."""
 
+import random
 from collections import Counter
 
 import pytest
 
-from ringlog.broker.groups.state.lease_policy import acquire, isolation_batch, start_isolation_batch
+from ringlog.broker.groups.state.lease_policy import (
+    acquire,
+    isolation_batch,
+    sample,
+    start_isolation_batch,
+)
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.settings import Settings
-from ringlog.client.protocol.groups import REJECT, RELEASED
+from ringlog.client.protocol.groups import NOT_SEEN, REJECT, RELEASED, Failure
 from tests.unit.broker.groups.ledger_driver import UUID, LedgerDriver, failure, holds, nack
 
 
@@ -287,10 +293,58 @@ def test_record_stays_isolated_if_it_is_returned_or_crashes_its_member() -> None
     steps = failed_often(1)
     steps.high_watermark = 1
     assert steps.acquire(9) == [(0, 1, 7, True)]
-    steps.settle([], failure(0, None, RELEASED, attempt=7))
+    steps.settle([], Failure(0, 1, RELEASED, -1, NOT_SEEN, 7))
     assert steps.acquire(9) == [(0, 1, 7, True)]
     steps.crash(None)
     assert steps.acquire(9) == [(0, 1, 8, True)]
+
+
+def test_record_that_has_had_to_wait_in_isolation_is_harmless() -> None:
+    steps = failed_often(1)
+    steps.high_watermark = 1
+    assert steps.acquire(9) == [(0, 1, 7, True)]
+    steps.settle([], failure(0, None, RELEASED, attempt=7, delay_ms=0))
+    assert steps.acquire(9) == [(0, 1, 7, False)]
+
+
+def sampled(steps, count, seed=0, most_alone=0):
+    found = sample(
+        steps.ledger,
+        "m",
+        count,
+        most_alone=most_alone,
+        high_watermark=steps.high_watermark,
+        now_ms=steps.now_ms,
+        rng=random.Random(seed),
+    )
+    return [(at, one.is_alone) for one in found for at in range(one.start, one.end)]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_sample_has_the_newest_records_and_none_that_is_leased_or_waits(seed) -> None:
+    steps = LedgerDriver()
+    steps.high_watermark = 30
+    steps.acquire(20)
+    steps.settle([0, 4], failure(4, 10, RELEASED), Failure(10, 15, RELEASED, -1, NOT_SEEN, 1))
+    free = [*range(10, 15), *range(20, 30)]
+    offsets = [at for at, _ in sampled(steps, 8, seed)]
+    start = free.index(offsets[0])
+    assert offsets == [*free[start : start + 4], 26, 27, 28, 29]
+    assert len(set(offsets)) == 8
+    assert sampled(steps, 99, seed) == [(at, False) for at in free]
+
+
+def test_a_sample_of_suspects_is_an_isolation_batch() -> None:
+    steps = LedgerDriver()
+    steps.acquire(50)
+    steps.crash(None)
+    steps.acquire(50)
+    steps.crash(None)
+    assert steps.ledger.careful_until == 50
+    assert sampled(steps, 8) == []
+    batch = sampled(steps, 8, most_alone=4)
+    assert batch[2:] == [(48, True), (49, True)]
+    assert all(is_alone and steps.ledger.attempt_of(at) == 1 for at, is_alone in batch)
 
 
 def test_harmless_records_are_not_leased_with_suspects_and_do_not_delay_them() -> None:
