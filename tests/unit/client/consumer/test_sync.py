@@ -410,7 +410,7 @@ def test_replay_does_not_change_positions(broker: ScriptedBroker) -> None:
         assert places(list(consumer.replay("two", {0: 3}, {1: 1}))) == [(0, 3), (0, 4), (1, 0)]
         assert consumer.position(*ZERO) == 5
         with pytest.raises(InvalidArgument):
-            consumer.replay("two", "earliest")  # type: ignore[arg-type]  # wrong on purpose
+            consumer.replay("two", "soon")  # type: ignore[arg-type]  # wrong on purpose
 
 
 def test_a_replay_reads_with_the_settings_of_its_consumer(broker: ScriptedBroker) -> None:
