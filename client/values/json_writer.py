@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -21,10 +22,17 @@ import msgspec
 
 from ringlog.client.values.mapped_objects import without_relationships
 from ringlog.client.values.models import MASK, attributes_in_model, converter, spells_nan
-from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain
+from ringlog.client.values.plain_values import ALWAYS_PLAIN, is_plain, no_classes
 from ringlog.client.values.typed_values import own_decoder, to_builtins
 from ringlog.client.values.unions import has_similar_classes
-from ringlog.client.values.value_comparison import MAX_CLASSES, ReadBack, field_names, fields_of
+from ringlog.client.values.value_comparison import (
+    MAX_CLASSES,
+    ReadBack,
+    field_names,
+    fields_of,
+    may_become_text,
+    text_fields,
+)
 from ringlog.client.values.value_types import is_pydantic
 
 _SCALARS = (bytes, date, datetime, time, timedelta, Decimal, UUID, msgspec.UnsetType)
@@ -100,7 +108,7 @@ class JsonWriter:
                 for key, item in value.items()
             }
         if isinstance(value, list | tuple | set | frozenset):
-            if is_plain(items := list(value), _no_classes):
+            if is_plain(items := list(value), no_classes):
                 return items
             return [self._to_plain(item, f"{path}[{index}]") for index, item in enumerate(items)]
         if isinstance(value, msgspec.Raw):
@@ -113,13 +121,13 @@ class JsonWriter:
     def _object_to_plain(self, value: object, path: str) -> object:
         cls: type = type(value)
         plain = to_builtins(value)
-        if not is_plain(plain, _no_classes):
+        if not is_plain(plain, no_classes):
             if spells_nan(cls):
                 plain = json.loads(converter(cls).plain_to_json(value))
             plain = self._to_plain(plain, path)
         if isinstance(value, Enum):
             self._remember(cls)
-        elif field_names(cls) is not None and cls not in self._models:
+        elif field_names(cls) is not None and (cls not in self._models or may_become_text(value)):
             self._check(value, plain)
         return plain
 
@@ -137,7 +145,7 @@ class JsonWriter:
         has_union = any(map(has_similar_classes, classes))
         if not self._read_back.every_value:
             new = {cls for cls in classes if cls not in self._attributes}
-            if not new and not has_union:
+            if not new and not has_union and not may_become_text(value):
                 return
             for cls in new:
                 self._remember(cls)
@@ -154,7 +162,8 @@ class JsonWriter:
             self._beside_models = dict.fromkeys(_SCALARS, ())
         if is_pydantic(cls):
             if not has_similar_classes(cls):  # or else each value is read back
-                self._models[cls] = converter(cls).plain_to_json
+                encode = converter(cls).plain_to_json
+                self._models[cls] = partial(_model_to_json, encode) if text_fields(cls) else encode
                 if not dataclasses.is_dataclass(cls):  # msgspec calls no hook for those
                     self._beside_models[cls] = ()
             self._attributes[cls] = None  # msgspec would ignore the aliases of a pydantic dataclass
@@ -168,16 +177,19 @@ SHARED_WRITER = JsonWriter()
 """Has the default options, so that a process checks each class once."""
 
 
-def _no_classes(_cls: type) -> None:
-    return None
+def _model_to_json(encode: Callable[[object], bytes], model: object) -> bytes:
+    """Encode a model that has `text_fields`. Raises ValueError if it must be read back."""
+    if may_become_text(model):
+        raise ValueError("the model is not plain")
+    return encode(model)
 
 
 def _plain_model(model: object) -> object:
     """Return the JSON form of a model. Raises ValueError if it needs the full conversion."""
     cls: type = type(model)
-    if is_plain(model, attributes_in_model):
+    if is_plain(model, attributes_in_model) and not (text_fields(cls) and may_become_text(model)):
         fields = converter(cls).plain_to_builtins(model)
-        if is_plain(fields, _no_classes):
+        if is_plain(fields, no_classes):
             return fields
     raise ValueError("the model is not plain")
 

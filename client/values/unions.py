@@ -2,9 +2,14 @@
 
 The keys of a value choose its class before it is validated. Otherwise an invalid value of one class
 could pass as another class that has fewer fields.
+
+Also finds the unions in pydantic's classes whose members can have the same JSON.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from functools import lru_cache
 from itertools import combinations
 from types import NoneType
@@ -13,9 +18,17 @@ from typing import Annotated, Any, Union, get_args, get_origin
 from msgspec import inspect
 
 from ringlog.client.values import value_types as vt
-from ringlog.client.values.annotations import bare
+from ringlog.client.values.annotations import bare, field_types, resolve
 
 TAG_HINT = 'give each class a field such as kind: Literal["deposit"]'
+_WRITTEN_AS_TEXT: dict[type, type] = {
+    inspect.DecimalType: Decimal,
+    inspect.DateTimeType: datetime,
+    inspect.DateType: date,
+    inspect.TimeType: time,
+    inspect.TimeDeltaType: timedelta,
+}
+"""Pydantic reads their text as a `str` if that comes first in the union. It prefers a UUID."""
 
 
 class LookAlike(TypeError):
@@ -95,6 +108,39 @@ def has_similar_classes(cls: type) -> bool:
             if not all(_differ(one, other) for one, other in combinations(tags, 2)):
                 return True
     return False
+
+
+def has_union_with_text(hint: object, seen: set[object]) -> bool:
+    """Return True if a type, or a field of a class in it, has `classes_beside_text`."""
+    cls = get_origin(hint) or hint
+    inner = list(get_args(hint))
+    if cls is Union and classes_beside_text(vt.describe_field(hint)):
+        return True
+    if isinstance(cls, type) and cls not in seen:
+        seen.add(cls)
+        inner += field_hints(hint).values()
+    return any(has_union_with_text(one, seen) for one in inner)
+
+
+def field_hints(hint: object) -> dict[str, Any]:
+    """Return the types of a class's fields, as far as they can be known."""
+    with suppress(Exception):  # evaluating an annotation can raise anything
+        if vt.is_pydantic(cls := get_origin(hint) or hint):
+            return {name: resolve(one.annotation) for name, one in vt.model_fields(cls).items()}
+        return field_types(hint)
+    return {}
+
+
+def classes_beside_text(info: inspect.Type) -> tuple[type, ...]:
+    """Return the classes in a type that are written as text, and follow `str` in a union."""
+    found: list[type] = []
+    for part in vt.parts(info, set()):
+        if isinstance(part, inspect.UnionType):
+            kinds = list(map(vt.kind_of, vt.options(part)))
+            if inspect.StrType in kinds:
+                later = kinds[kinds.index(inspect.StrType) :]
+                found += [cls for kind, cls in _WRITTEN_AS_TEXT.items() if kind in later]
+    return tuple(found)
 
 
 def _differ(tags: dict[str, object], others: dict[str, object]) -> bool:

@@ -5,6 +5,7 @@ import dataclasses
 import json
 import logging
 import re
+from collections import deque
 from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from decimal import Decimal
@@ -17,12 +18,20 @@ import msgspec
 from ringlog.client.values import value_types as vt
 from ringlog.client.values.annotations import bare
 from ringlog.client.values.numpy_values import is_numpy_or_pandas, to_standard
-from ringlog.client.values.unions import TAG_HINT, has_similar_classes
+from ringlog.client.values.plain_values import is_plain, no_classes
+from ringlog.client.values.unions import (
+    TAG_HINT,
+    classes_beside_text,
+    field_hints,
+    has_similar_classes,
+    has_union_with_text,
+)
 
 MAX_CLASSES = 4096
 """How many classes are remembered. Some programs create a class for each value."""
 
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None), date, datetime, UUID})
+_CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 
 log = logging.getLogger("ringlog.client")
 
@@ -58,6 +67,10 @@ class ChangedClass(Changed):
     """An object would arrive as one of an unrelated class, as in a union of similar classes."""
 
 
+class ChangedToText(Changed):
+    """A value in a union with `str`, such as a Decimal, would arrive as that `str`."""
+
+
 class ReadBack:
     """Checks sent values. It warns once for each class, or with `every_value` refuses the value."""
 
@@ -68,9 +81,11 @@ class ReadBack:
         self._warned: set[str] = set()
 
     def is_due(self, value: object) -> bool:
-        """Return whether a value is the first of its class, or all of them are checked."""
+        """Return whether a value is the first of its class, or must be checked anyway."""
         cls: type = type(value)
-        return self.every_value or cls not in self._checked or has_similar_classes(cls)
+        if self.every_value or cls not in self._checked:
+            return True
+        return has_similar_classes(cls) or may_become_text(value)
 
     def check(
         self, sent: object, read: Callable[[], object], *, has_union: bool = False, **options: Any
@@ -83,6 +98,8 @@ class ReadBack:
         name = type(sent).__qualname__
         try:
             check_equal(sent, read(), **options)
+        except ChangedToText as error:
+            raise ValueError(f"in a {type(sent).__name__}, {error}") from error
         except Changed as error:
             cls: type = type(sent)
             if isinstance(error, ChangedClass) and (has_union or has_similar_classes(cls)):
@@ -155,17 +172,11 @@ def check_equal(
         is_equal = sent == received or _is_same_scalar(sent, received)
         pairs = []
     if not is_equal:
-        if _is_as_declared(sent, received, field):
-            where = f"{field[0].__name__}.{field[1]}" if field else "a value"
-            _warn_once(type(sent).__name__, where)
-            return
-        # The values are left out, because they may be secret.
-        how = "changed" if type(sent) is type(received) else f"as {type(received).__name__}"
-        is_other = fields_of(sent) and fields_of(received) and not isinstance(sent, type(received))
-        kind = ChangedClass if is_other else Changed
-        raise kind(f"the {type(sent).__name__} would arrive {how} - at `{path}`")
+        _report_difference(sent, received, path, field)
+        return
+    first: Changed | None = None
     for key, one, other in pairs:
-        if type(one) not in _SCALARS or one != other:
+        try:
             check_equal(
                 one,
                 other,
@@ -174,6 +185,77 @@ def check_equal(
                 skip=skip,
                 field=field if ours is None or ours is sent else (type(sent), key),
             )
+        except Changed as error:  # one that is only logged must not hide a refusal
+            first = error if first is None or isinstance(error, ChangedToText) else first
+    if first is not None:
+        raise first
+
+
+def _report_difference(sent: Any, received: Any, path: str, field: tuple[type, str] | None) -> None:
+    """Raise Changed, unless the field asks for it. The values may be secret, and are left out."""
+    is_set = isinstance(sent, set | frozenset) and isinstance(received, set | frozenset)
+    if field is not None and str in map(type, received - sent if is_set else [received]):
+        for lost in sent - received if is_set else [sent]:
+            if isinstance(lost, text_fields(field[0]).get(field[1], ())):
+                name = type(lost).__name__
+                raise ChangedToText(
+                    f"the {name} would arrive as str - at `{path}`; name the allowed texts, as in "
+                    f'`{name} | Literal["none"]`, or write `{name} | str` in that order if no text '
+                    f"can pass for a {name}"
+                )
+    if _is_as_declared(sent, received, field):
+        where = f"{field[0].__name__}.{field[1]}" if field else "a value"
+        _warn_once(type(sent).__name__, where)
+        return
+    how = "changed" if type(sent) is type(received) else f"as {type(received).__name__}"
+    is_other = fields_of(sent) and fields_of(received) and not isinstance(sent, type(received))
+    kind = ChangedClass if is_other else Changed
+    raise kind(f"the {type(sent).__name__} would arrive {how} - at `{path}`")
+
+
+def may_become_text(value: Any, classes: tuple[type, ...] = ()) -> bool:
+    """Return True if a value holds a Decimal or a time in a field whose union has `str` first.
+
+    Only such a value needs to be read back. `classes` are those of the field that holds it.
+    """
+    cls: type = type(value)
+    if fields := text_fields(cls):
+        for name, inner in fields.items():
+            one = getattr(value, name, None)
+            if not is_plain(one, no_classes) and may_become_text(one, inner):
+                return True
+        return False
+    if not isinstance(value, _CONTAINERS):
+        return isinstance(value, classes)
+    if is_plain(value, no_classes):
+        return False
+    items = [*value, *value.values()] if isinstance(value, dict) else value
+    return any(may_become_text(one, classes) for one in items)
+
+
+@lru_cache(maxsize=MAX_CLASSES)
+def text_fields(cls: type) -> dict[str, tuple[type, ...]]:
+    """Return the fields that can hold a union with `str` first, and their `classes_beside_text`.
+
+    A field has no classes of its own if `Any` or a serializer may make the text.
+    """
+    return {
+        name: _beside_text(cls, name, hint)
+        for name, hint in (field_hints(cls) if field_names(cls) else {}).items()
+        if has_union_with_text(hint, set())
+    }
+
+
+def _beside_text(cls: type, name: str, hint: object) -> tuple[type, ...]:
+    try:
+        if not vt.is_pydantic(cls):
+            info = vt.describe_field(hint)
+        elif isinstance(info := vt.describe(cls), vt.ModelType):  # or else it is a RootModel
+            info = {one.name: one.type for one in info.fields}[name]
+    except TypeError, NameError, KeyError:  # the field has no usable annotation
+        return ()
+    has_any = any(isinstance(one, msgspec.inspect.AnyType) for one in vt.parts(info, set()))
+    return () if has_any else classes_beside_text(info)
 
 
 @lru_cache(maxsize=256)

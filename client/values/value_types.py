@@ -38,6 +38,9 @@ class ModelBytesType(inspect.Type):
     is_base64: bool | None = None
 
 
+_TIMES = {"date-time": inspect.StrType(), "date": inspect.StrType()}
+"""Pydantic's own times, such as `AwareDatetime`. Schemas have them as text. See `kind_of`."""
+
 RecordType = inspect.DataclassType | inspect.StructType | inspect.TypedDictType | ModelType
 
 
@@ -111,6 +114,13 @@ def options(info: inspect.Type) -> list[inspect.Type]:
             return options(describe(info.cls))
         case _:
             return [info]
+
+
+def kind_of(info: inspect.Type) -> type[inspect.Type]:
+    """Return the class of a description. Pydantic's own times count as the standard ones."""
+    if info is _TIMES["date-time"]:
+        return inspect.DateTimeType
+    return inspect.DateType if info is _TIMES["date"] else type(info)
 
 
 def parts(node: object, seen: set[int]) -> Iterator[object]:
@@ -203,7 +213,7 @@ def _recursive_alias(hint: Any, known: dict[object, inspect.Type]) -> inspect.Ty
 
 
 def _other(hint: Any, known: dict[object, inspect.Type]) -> inspect.Type:
-    with suppress(TypeError, NameError, RuntimeError):  # nothing is known about its JSON form
+    with suppress(TypeError, NameError, RuntimeError, ImportError):  # its JSON form is unknown
         if hint in known:
             return known[hint]
         info = inspect.type_info(hint)
@@ -214,8 +224,9 @@ def _other(hint: Any, known: dict[object, inspect.Type]) -> inspect.Type:
                 field.type = _in_pydantic(hints[field.name], known)
         if not isinstance(info, inspect.CustomType | inspect.BytesType):
             return info
-        if adapter(hint).json_schema(mode="serialization").get("type") == "string":
-            return inspect.StrType()
+        schema = adapter(hint).json_schema(mode="serialization")
+        if schema.get("type") == "string":
+            return _TIMES.get(schema.get("format", ""), inspect.StrType())
     return inspect.AnyType()
 
 
