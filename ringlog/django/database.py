@@ -41,6 +41,13 @@ def is_in_atomic_block(connection: Any) -> bool:  # noqa: ANN401 Django has no t
     return not all(getattr(one, "_from_testcase", False) for one in connection.atomic_blocks)
 
 
+def has_transaction(connection: Any) -> bool:  # noqa: ANN401 Django has no types
+    """Return True in an `atomic` block, or if autocommit is off."""
+    if connection.in_atomic_block:
+        return is_in_atomic_block(connection)
+    return connection.connection is not None and not connection.autocommit
+
+
 class _Connection:
     """See `ringlog._outbox.database.Connection`."""
 

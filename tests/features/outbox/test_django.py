@@ -192,12 +192,13 @@ def test_project_passes_its_tests(manage):
 
 
 SET_UPS = """
+import unittest
 from django.conf import settings
 from django.contrib.auth.models import Group
 from django.core import checks
 from django.core.management import call_command
 from django.db import connection, connections, transaction
-from django.test import SimpleTestCase, override_settings
+from django.test import SimpleTestCase, TestCase, override_settings
 from ringlog.client import Consumer, InvalidArgument, Record, RejectRecord
 from ringlog.django import DjangoStore, outbox
 from ringlog.django.models import OutboxRow
@@ -237,18 +238,75 @@ with override_settings(RINGLOG_OUTBOX_DATABASE="missing"):
     assert [one.id for one in checks.run_checks()] == ["ringlog.E001"]
 assert [OutboxRow.objects.using(alias).count() for alias in connections] == [0, 1]
 
-# Both databases have a transaction, as with ATOMIC_REQUESTS, and the second has an unrelated write.
+# Both databases have a transaction, as with ATOMIC_REQUESTS.
+others = Group.objects.using("orders")
+with transaction.atomic(), transaction.atomic("orders"):
+    others.select_for_update().count()
+    others.filter(name="missing").update(name="found")
+    outbox.send("after-a-read", 1)
+    with transaction.atomic("orders"):
+        others.create(name="declined")
+        with case.assertRaisesRegex(InvalidArgument, "using='orders'.*using='default'"):
+            outbox.send("in-a-savepoint", 1)
+        transaction.set_rollback(True, "orders")
+    outbox.send("after-its-rollback", 1)
+    others.create(name="audit")
+    case.assertRaisesRegex(InvalidArgument, "uncommitted writes", outbox.send, "unclear", 1)
+    outbox.send("named", 1, using="default")
+    with override_settings(RINGLOG_OUTBOX_DATABASE="default"):
+        outbox.send("set", 1)
+with transaction.atomic(), transaction.atomic("orders"):
+    outbox.send("after-its-commit", 1)
+
+# The event can describe a write to the outbox's own database, until that is rolled back.
 with transaction.atomic("orders"), transaction.atomic():
-    Group.objects.using("orders").create(name="audit")
-    outbox.send("beside-a-write", 1)
-    assert connections["orders"].run_on_commit == []  # applications count these in their tests
-assert OutboxRow.objects.using("default").count() == 1
+    others.create(name="access")
+    with transaction.atomic("orders"):
+        transaction.set_rollback(True, "orders")  # the earlier write stays
+    with transaction.atomic():
+        Group.objects.create(name="declined")
+        outbox.send("beside-its-write", 1)
+        transaction.set_rollback(True)
+    case.assertRaisesRegex(InvalidArgument, "uncommitted writes", outbox.send, "unclear", 1)
+    Group.objects.create(name="order")
+    outbox.send("beside-its-write", 1)
+    assert [one.run_on_commit for one in connections.all()] == [[], []]  # applications count these
+assert OutboxRow.objects.using("default").count() == 6
+Group.objects.all().delete()
+
+@transaction.atomic
+@transaction.atomic(using="orders")
+def view(name, end):
+    outbox.send("before-the-write", 1)
+    others.create(name=name)
+    case.assertRaisesRegex(InvalidArgument, "uncommitted writes", outbox.send, "unclear", 1)
+    end()
+
+view("rolled-back", lambda: transaction.set_rollback(True, "orders"))
+view("closed", connections["orders"].close)
+view("committed", lambda: None)
+view("last", lambda: None)
+
+class InTestCase(TestCase):
+    databases = {"default", "orders"}
+
+    def runTest(self):
+        for name in ("north", "south"):
+            with transaction.atomic(), transaction.atomic("orders"):
+                outbox.send("before-the-write", 1)
+                others.create(name=name)
+                self.assertRaises(InvalidArgument, outbox.send, "after-the-write", 1)
+        outbox.send("after-the-commit", 1)
+
+result = unittest.TextTestRunner().run(unittest.TestSuite([InTestCase()]))
+assert result.wasSuccessful()
 
 # As a receiver of `connection_created` does, when a handler first uses another database.
 own = lambda execute, *others: execute(*others)
 wrappers = connections["orders"].execute_wrappers
+before = wrappers.copy()
 idempotent(DjangoStore(), name="wrap")(lambda _: wrappers.append(own))(Record(topic="first"))
-assert wrappers == [own]
+assert wrappers == [*before, own]
 
 connection.close()
 connection.settings_dict["AUTOCOMMIT"] = False
