@@ -9,12 +9,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from weakref import WeakKeyDictionary, WeakSet, finalize
+from weakref import WeakKeyDictionary, WeakSet
 
 from sqlalchemy import Connection, Table, event, false, null, select
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
-from ringlog._outbox.logs import log
 from ringlog._outbox.sql import ROWS_TABLE, is_write
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.db_drivers import has_no_transaction
@@ -89,22 +88,13 @@ _of_calls: ContextVar[tuple[tuple[Session, SessionTransaction], ...]] = ContextV
 )
 """Each running call's session and first transaction. A task that outlives a call keeps them."""
 _private: WeakSet[Session] = WeakSet()
-_late: WeakKeyDictionary[SessionTransaction, finalize[..., SessionTransaction]] = (
-    WeakKeyDictionary()
-)
-"""What reports the loss of each late transaction's events."""
-_LOST = (
-    "an event for %r is lost: it was sent after its idempotent handler had returned, and nobody "
-    "has committed it; wait for the task or thread in the handler, or send in a transaction of "
-    "its own: `with sessions.begin() as session:`"
-)
 
 
 @contextmanager
 def owned_by_store(
     session: Session, transaction: SessionTransaction, *, is_private: bool
 ) -> Iterator[None]:
-    """Mark a session for `watch_late_send`. A private one was made only for this call."""
+    """Mark a session for `check_store_is_open`. A private one was made only for this call."""
     if is_private:
         _private.add(session)
     token = _of_calls.set((*_of_calls.get(), (session, transaction)))
@@ -114,36 +104,24 @@ def owned_by_store(
         _of_calls.reset(token)
 
 
-def watch_late_send(session: Session, topic: str) -> None:
-    """Log an error if a row was added after a store's commit, and nobody commits it.
+def check_store_is_open(session: Session) -> None:
+    """Raise if a store has ended the session's transaction, and nobody has begun another.
 
-    The session has then begun a transaction by itself. A refusal would not save the event, and
-    would stop a task that does commit. A scoped session goes on to serve other code, so there only
-    the call's own tasks are watched.
+    The session would begin one by itself, which nobody commits. A scoped session goes on to serve
+    other code, so there only the call's own tasks are refused.
     """
     firsts = [transaction for one, transaction in _of_calls.get() if one is session]
     if not firsts and session not in _private:
         return
     current = session.get_transaction()
-    if current is None or current in firsts or current in _late:
-        return
-    if current.origin is SessionTransactionOrigin.AUTOBEGIN:
-        # No event tells of a session that is dropped while its transaction is open.
-        _late[current] = finalize(current, log.error, _LOST, topic)
-
-
-@event.listens_for(Session, "after_commit")
-def _on_commit(session: Session) -> None:
-    if _late and not session.in_nested_transaction():
-        transaction = session.get_transaction()
-        if transaction is not None and (report := _late.pop(transaction, None)):
-            report.detach()
-
-
-@event.listens_for(Session, "after_transaction_end")
-def _on_end(_session: Session, transaction: SessionTransaction) -> None:
-    if _late and (report := _late.pop(transaction, None)):
-        report()
+    if current is None or (
+        current.origin is SessionTransactionOrigin.AUTOBEGIN and current not in firsts
+    ):
+        raise InvalidArgument(
+            "the idempotent handler's transaction has ended, so nothing would commit this event",
+            hint="wait for the task or thread before the handler returns, or send in a "
+            "transaction of its own: `with sessions.begin() as session:` (or `async with`)",
+        )
 
 
 def has_autocommit(connection: Connection, table: Table) -> bool:

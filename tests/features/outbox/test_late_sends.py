@@ -1,35 +1,28 @@
-"""A send that comes after its idempotent handler's commit is stored, or its loss is logged."""
+"""A send that comes after its idempotent handler's commit is stored, or raises."""
 
 import asyncio
-import gc
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.orm import scoped_session
 
-from ringlog.client import Record
+from ringlog.client import InvalidArgument, Record
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, Outbox, SQLAlchemyStore
 from tests.features.outbox.shop import Account, Base
 
 RECORD = Record(topic="orders")
+REFUSAL = "transaction has ended.*sessions.begin"
 
 
 def events(shop):
     return shop.sql("SELECT topic FROM ringlog_outbox")
 
 
-def losses(caplog):
-    gc.collect()
-    return [one.levelname for one in caplog.records if "'billed' is lost" in one.getMessage()]
-
-
 @pytest.mark.parametrize("is_scoped", [False, True])
-@pytest.mark.parametrize(
-    "way", ["late", "late after a read", "commits", "awaited", "begun", "own session"]
-)
-def test_a_task_of_the_handler(small_shop, caplog, way, is_scoped):
+@pytest.mark.parametrize("way", ["late", "late after a read", "awaited", "begun", "own session"])
+def test_a_task_of_the_handler(small_shop, way, is_scoped):
     engine = create_async_engine(small_shop.async_url)
     sessions = async_sessionmaker(engine)
     scoped = async_scoped_session(sessions, asyncio.current_task)
@@ -48,7 +41,8 @@ def test_a_task_of_the_handler(small_shop, caplog, way, is_scoped):
             elif way == "late after a read":
                 await used.get(Account, 1)
             await outbox.send(used, "billed", 1)
-            return None if way.startswith("late") else await used.commit()
+            assert not way.startswith("late")
+            return await used.commit()
 
     @idempotent(store, name="bill")
     async def bill(_record):
@@ -64,29 +58,20 @@ def test_a_task_of_the_handler(small_shop, caplog, way, is_scoped):
         finally:
             await engine.dispose()
 
-    asyncio.run(main())
+    if way.startswith("late"):
+        with pytest.raises(InvalidArgument, match=REFUSAL):
+            asyncio.run(main())
+    else:
+        asyncio.run(main())
     assert events(small_shop) == ([] if way.startswith("late") else ["billed"])
-    assert losses(caplog) == (["ERROR"] if way.startswith("late") else [])
 
 
-@pytest.mark.parametrize("commits", [False, True])
-def test_a_thread_without_the_handlers_context_drops_the_session(small_shop, caplog, commits):
+def test_a_thread_without_the_handlers_context(small_shop):
     store = SQLAlchemyStore(small_shop.sessions, Base.metadata)
     kept = []
-
-    def announce():
-        session = kept.pop()
-        Outbox(Base.metadata).send(session, "billed", 1)
-        with session.begin_nested():
-            session.get(Account, 1)
-        if commits:
-            session.commit()
-
     assert idempotent(store, name="bill")(lambda _: kept.append(store.session))(RECORD)
-    with ThreadPoolExecutor() as pool:
-        pool.submit(announce).result()
-    assert losses(caplog) == ([] if commits else ["ERROR"])
-    assert events(small_shop) == (["billed"] if commits else [])
+    with ThreadPoolExecutor() as pool, pytest.raises(InvalidArgument, match=REFUSAL):
+        pool.submit(Outbox(Base.metadata).send, kept[0], "billed", 1).result()
 
 
 def test_a_scoped_session_serves_the_caller_before_and_after_the_call(small_shop):
