@@ -37,6 +37,8 @@ class _Transaction:
 
     def __init__(self, writes_before: drivers.WriteCount | None) -> None:
         self.writes_before = writes_before
+        self.writes_before_sequence: drivers.WriteCount | None = None
+        """Set while a statement reads a sequence on MySQL."""
         self.seen = _Seen()
         self.has_statements = False
         self._changes = 0
@@ -114,15 +116,22 @@ def _listen(engine: Any) -> None:
 
 
 def _before(connection: Any, *arguments: Any) -> None:
-    _cursor, statement, _values, _context, is_many = arguments
+    _cursor, statement, _values, context, is_many = arguments
     if transaction := _transactions.get(connection.connection):
         transaction.before(_text_of(statement), is_many=is_many)
+        transaction.writes_before_sequence = drivers.count_before_sequence(
+            connection, statement, context
+        )
 
 
 def _after(connection: Any, cursor: Any, statement: str, *_: object) -> None:
-    transaction = _transactions.get(connection.connection)
-    if transaction and _CHANGE.match(_text_of(statement)):
+    if (transaction := _transactions.get(connection.connection)) is None:
+        return
+    if _CHANGE.match(_text_of(statement)):
         transaction.after_change(statement, cursor, connection.dialect.name)
+    elif (since := transaction.writes_before_sequence) is not None:
+        before = transaction.writes_before
+        transaction.writes_before = drivers.leave_out(connection.connection, before, since)
 
 
 def may_have_written(connection: Any) -> bool:

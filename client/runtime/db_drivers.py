@@ -1,6 +1,7 @@
 """The state of a database connection. A function that sends a statement says so."""
 # ruff: noqa: ANN401  each driver has classes of its own
 
+import re
 from contextlib import closing, suppress
 from typing import Any, NamedTuple
 
@@ -23,6 +24,12 @@ SHOW SESSION STATUS WHERE Variable_name IN (
     'Handler_write', 'Handler_update', 'Handler_delete', 'Created_tmp_tables', 'Handler_tmp_write'
 )
 """
+_MYSQL_LOGS_TO_TABLE = """
+SELECT 1 FROM DUAL WHERE FIND_IN_SET('TABLE', @@log_output) AND (@@general_log OR @@slow_query_log)
+"""
+_NEXT_VALUE = re.compile(
+    r"\s*SELECT\s+(NEXTVAL\s*\([^()]+\)|NEXT\s+VALUE\s+FOR\s+[\w.`]+)[\w\s.`;]*", re.IGNORECASE
+)
 
 
 class WriteCount(NamedTuple):
@@ -31,12 +38,6 @@ class WriteCount(NamedTuple):
     rows: int
     temporary_tables: int = 0
     """The tables for `GROUP BY`, `UNION` and such, if the server counts their rows."""
-
-    def has_grown(self, before: WriteCount) -> bool | None:
-        """Return whether rows were written since `before`, or None if a read can explain it."""
-        if self.rows == before.rows:
-            return False
-        return True if self.temporary_tables == before.temporary_tables else None
 
 
 def _libpq_status(driver: Any) -> int | None:
@@ -85,12 +86,13 @@ def is_in_transaction(driver: Any) -> bool:
 def count_writes(driver: Any) -> WriteCount | None:
     """Return what a connection has written so far, if known. On MySQL, this sends a query."""
     if is_mysql(driver):
-        return _count_mysql_writes(driver)
+        return count_mysql_writes(driver)
     rows = getattr(driver, "total_changes", None) if is_open(driver) else None  # SQLite's
     return None if rows is None else WriteCount(rows)
 
 
-def _count_mysql_writes(driver: Any) -> WriteCount | None:
+def count_mysql_writes(driver: Any) -> WriteCount | None:
+    """Like `count_writes`, for any connection that is known to be MySQL's."""
     with suppress(Exception):  # a proxy may lack these counters
         counters: dict[str, str] = {}
         for row in _query(driver, _MYSQL_COUNTERS):
@@ -110,11 +112,49 @@ def has_written(driver: Any, writes_before: WriteCount | None) -> bool | None:
     """
     if _libpq_status(driver) is not None:
         return has_postgresql_writes(driver)
-    if (writes := count_writes(driver)) is None:
+    if is_mysql(driver):
+        return has_mysql_writes(driver, writes_before)
+    if writes_before is None or (writes := count_writes(driver)) is None:
+        return None  # even a count of 0 would not tell, because SQLite does not count DDL
+    return writes.rows != writes_before.rows
+
+
+def has_mysql_writes(driver: Any, before: WriteCount | None) -> bool | None:
+    """Like `has_written`, for any connection that is known to be MySQL's.
+
+    A read also raises the counters if it needs a temporary table, or is logged to a table.
+    """
+    if (now := count_mysql_writes(driver)) is None:
         return None
-    if writes_before is None:  # SQLite does not count DDL, which MySQL commits at once
-        return False if writes.rows == 0 and is_mysql(driver) else None
-    return writes.has_grown(writes_before)
+    if now.rows == (0 if before is None else before.rows):
+        return False
+    if before is None or now.temporary_tables != before.temporary_tables:
+        return None
+    with suppress(Exception):  # a proxy may lack these settings
+        if _query(driver, _MYSQL_LOGS_TO_TABLE):
+            return None
+    return True
+
+
+def count_before_sequence(connection: Any, statement: object, context: Any) -> WriteCount | None:
+    """Count MySQL's writes if SQLAlchemy is about to select a sequence's next value.
+
+    MariaDB counts that value as a write, although no rollback undoes it. See `leave_out`.
+    """
+    if not isinstance(statement, str) or not _NEXT_VALUE.fullmatch(statement):
+        return None
+    if connection.dialect.name not in {"mysql", "mariadb"}:
+        return None
+    if context is not None and context.execution_options.get("stream_results"):
+        return None  # the second count would discard the result
+    return count_mysql_writes(connection.connection)
+
+
+def leave_out(driver: Any, before: WriteCount | None, since: WriteCount) -> WriteCount | None:
+    """Return `before`, raised by the rows that MySQL has counted after `since`."""
+    if before is None or (now := count_mysql_writes(driver)) is None:
+        return before
+    return before._replace(rows=before.rows + now.rows - since.rows)
 
 
 def has_postgresql_writes(driver: Any) -> bool:

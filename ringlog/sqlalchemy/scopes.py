@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.orm.attributes import instance_state
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.runtime.db_drivers import has_postgresql_writes
+from ringlog.client.runtime import db_drivers as drivers
 from ringlog.sqlalchemy.transactions import writes_of
 
 
@@ -39,8 +39,9 @@ class _OtherTransaction:
         self.writes = writes_of(transaction)
         self.dropped: list[object] = []
         """The objects that were new or changed when they left the session."""
-        self.postgresql: Connection | None = None
-        """Its connection, if that is to PostgreSQL."""
+        self.connections: dict[Connection, drivers.WriteCount | None] = {}
+        """Those that can tell of a hidden write, on MySQL with their earlier counts."""
+        self._before_sequence: drivers.WriteCount | None = None
         self._session = session
         # Closing a session replaces this and leaves it filled. No event tells of an object that is
         # deleted, and never flushed.
@@ -50,15 +51,31 @@ class _OtherTransaction:
         """Keep the writes as they are. A lasting connection goes on to serve other sessions."""
         self.is_open = False
         self.writes = replace(self.writes)
+        for connection in self.connections:
+            if connection.dialect.name != "postgresql":
+                event.remove(connection, "before_cursor_execute", self.before_statement)
+                event.remove(connection, "after_cursor_execute", self.after_statement)
 
-    def find_hidden_write(self, connection: Connection | None) -> None:
-        """Ask PostgreSQL, because no event tells of a `COPY`, or of a `SELECT` that writes.
+    def find_hidden_write(self, connection: Connection) -> None:
+        """Ask the database, because no event tells of a `COPY`, or of a `SELECT` that writes."""
+        if not self.is_open or self.writes.has_any:
+            return
+        with suppress(Exception):  # if the transaction has failed, the application knows of that
+            if connection.dialect.name == "postgresql":
+                self.writes.has_any = drivers.has_postgresql_writes(connection.connection)
+            else:
+                before = self.connections[connection]
+                self.writes.has_any = bool(drivers.has_mysql_writes(connection.connection, before))
 
-        MySQL's counters of writes are no proof: they also count a read that is logged to a table.
-        """
-        if connection is not None and self.is_open and not self.writes.has_any:
-            with suppress(Exception):  # if the transaction has failed, the application knows that
-                self.writes.has_any = has_postgresql_writes(connection.connection)
+    def before_statement(self, connection: Connection, *arguments: Any) -> None:  # noqa: ANN401
+        """On MySQL, begin to leave a sequence's next value out of the count."""
+        _cursor, statement, _values, context, _is_many = arguments
+        self._before_sequence = drivers.count_before_sequence(connection, statement, context)
+
+    def after_statement(self, connection: Connection, *_: object) -> None:
+        if (since := self._before_sequence) is not None:
+            before = self.connections[connection]
+            self.connections[connection] = drivers.leave_out(connection.connection, before, since)
 
     def has_writes(self, own: Session) -> bool:
         """Return True if there is a write that has not moved to the session `own`."""
@@ -124,9 +141,13 @@ class ScopeWatch:
         }
 
     def _on_begin(self, session: Session, begun: SessionTransaction, used: Connection) -> None:
-        if begun.parent is None and used.dialect.name == "postgresql":
+        if begun.parent is None and used.dialect.name in {"postgresql", "mysql", "mariadb"}:
             other = self._latest[session]
-            other.postgresql = used
+            other.connections[used] = None
+            if used.dialect.name != "postgresql":
+                other.connections[used] = drivers.count_mysql_writes(used.connection)
+                event.listen(used, "before_cursor_execute", other.before_statement)
+                event.listen(used, "after_cursor_execute", other.after_statement)
             event.listen(used, "rollback", other.find_hidden_write, once=True)
 
     def _on_drop(self, session: Session, instance: object) -> None:
@@ -141,7 +162,8 @@ class ScopeWatch:
         if session.in_nested_transaction():
             return
         other = self._latest[session]
-        other.find_hidden_write(other.postgresql)
+        for connection in other.connections:
+            other.find_hidden_write(connection)
         if other.has_writes(self._own):
             _refuse()
 

@@ -274,6 +274,30 @@ def test_a_query_that_groups_is_no_write_on_mysql(broker, shop, monkeypatch):
     assert run(broker, handle, 1) == []
 
 
+@pytest.mark.peers
+@pytest.mark.parametrize("driver", ["pymysql"])
+def test_a_sequences_next_value_is_no_write_on_mariadb(broker, shop):
+    shop.session.execute(sa.text("CREATE SEQUENCE numbers NOCACHE"))
+    shop.session.commit()
+    next_value = sa.select(sa.Sequence("numbers").next_value())
+    assert run(broker, lambda _: shop.session.scalar(next_value), 2) == []
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("driver", ["pymysql"])
+def test_statements_decide_if_mariadb_logs_to_a_table(broker, shop, mariadb):
+    def handle(record):
+        shop.session.add(item := shop.Item(n=record.offset))
+        shop.session.commit()
+        assert item.n == record.offset  # it is read again
+        if record.offset == 1:
+            shop.session.execute(sa.delete(shop.Item))
+
+    with mariadb.logging_to_a_table(), pytest.raises(InvalidArgument, match="uncommitted writes"):
+        run(broker, handle, 2)
+    assert shop.stored() == [0, 1]
+
+
 def test_a_copy_of_the_sessions_connection_can_be_used(broker, shop):
     def handle(record):
         connection = copy.copy(shop.session.connection())  # as `execution_options` does in 1.4

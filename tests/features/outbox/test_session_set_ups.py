@@ -15,6 +15,7 @@ from ringlog.client import AsyncConsumer, Consumer, InvalidArgument, Record, Rin
 from ringlog.idempotency import idempotent
 from ringlog.sqlalchemy import AsyncOutbox, AsyncSQLAlchemyStore, SQLAlchemyStore
 from tests.features.outbox.shop import Account, Base, Shop, outbox
+from tests.fixtures.mariadb import count_as_mysql
 
 RECORD = Record(topic="orders", offset=1)
 
@@ -238,16 +239,59 @@ def test_postgresql_tells_of_a_hidden_write_in_a_nested_context(shop, use, is_wr
     assert_judged(shop, use, is_write)
 
 
-def count_up(session):
-    """Raise MariaDB's counters of writes, as any read does if the server logs to a table."""
-    session.execute(sa.text("SELECT nextval(numbers)"))
+def insert_raw(session):
+    load(session)
+    session.connection().connection.cursor().execute("INSERT INTO account VALUES (2, 0)")
+
+
+def next_value(session):
+    assert session.scalar(sa.select(sa.Sequence("numbers").next_value())) >= 1
+
+
+def select(statement):
+    return lambda session: session.execute(sa.text(statement))
 
 
 @pytest.mark.peers
 @pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
-def test_mariadbs_counters_fail_no_read_in_a_nested_context(shop):
+@pytest.mark.parametrize(
+    ("use", "is_write"),
+    [
+        (insert_raw, True),
+        (lambda session: insert_raw(session) or session.commit(), True),
+        (select("BEGIN NOT ATOMIC INSERT INTO account VALUES (2, 0); END"), True),
+        (load_and_commit, False),
+        (select("SELECT * FROM account FOR UPDATE"), False),
+        (select("SELECT seq % 3 AS rest, count(*) FROM seq_1_to_9 GROUP BY rest"), False),
+        (next_value, False),
+        (select("SELECT NEXT VALUE FOR numbers"), False),
+        (lambda session: insert_raw(session) or next_value(session), True),
+        (lambda session: next_value(session) or insert_raw(session), True),
+    ],
+)
+def test_mariadb_tells_of_a_hidden_write_in_a_nested_context(shop, use, is_write):
     shop.sql("CREATE SEQUENCE numbers NOCACHE")
-    assert_judged(shop, count_up, is_write=False)
+    assert_judged(shop, use, is_write)
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_a_read_that_is_logged_to_a_table_is_no_write(shop, mariadb):
+    with mariadb.logging_to_a_table():
+        assert_judged(shop, load, is_write=False)
+
+
+def group_as_on_mysql(session):
+    """Raise both counters, as the `GROUP BY` alone does on MySQL."""
+    session.execute(sa.text("SELECT seq % 3 AS rest, count(*) FROM seq_1_to_9 GROUP BY rest"))
+    session.connection().connection.cursor().execute("CREATE TEMPORARY TABLE rests SELECT 1")
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("database_url", ["mariadb"], indirect=True)
+def test_rows_of_a_querys_temporary_table_are_no_write_on_mysql(shop, monkeypatch):
+    count_as_mysql(monkeypatch)
+    assert_judged(shop, group_as_on_mysql, is_write=False)
 
 
 def assert_judged(shop, use, is_write):
