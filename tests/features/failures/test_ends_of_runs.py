@@ -119,16 +119,17 @@ def test_a_task_that_nobody_awaits_reports_its_error(broker, admin, caplog, meth
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-def test_an_exit_on_a_thread_is_reported_until_the_next_run(broker, admin, caplog):
+@pytest.mark.parametrize("code", [0, 2])
+def test_an_exit_on_a_thread_is_reported_until_the_next_run(broker, admin, caplog, code):
     with Consumer("in", **settings_of(broker)) as consumer:
-        thread = threading.Thread(target=consumer.run, args=[lambda _: sys.exit(2)])
+        thread = threading.Thread(target=consumer.run, args=[lambda _: sys.exit(code)])
         thread.start()
         thread.join()
         assert consumer.health().state == "stuck"
         until(lambda: "SystemExit" in admin.describe_group("g").why)
         consumer.run(id, until_end=True)
         until(lambda: consumer.health().state == admin.describe_group("g").health == "ok")
-    assert len(logged_ends(caplog)) == 1
+    assert len(logged_ends(caplog)) == (1 if code else 0)
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
