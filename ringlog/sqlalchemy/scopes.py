@@ -67,7 +67,7 @@ class _OtherTransaction:
                 before = self.connections[connection]
                 self.writes.has_any = bool(drivers.has_mysql_writes(connection.connection, before))
 
-    def before_statement(self, connection: Connection, *arguments: Any) -> None:  # noqa: ANN401
+    def before_statement(self, connection: Connection, *arguments: object) -> None:
         """On MySQL, begin to leave a sequence's next value out of the count."""
         _cursor, statement, _values, context, _is_many = arguments
         self._before_sequence = drivers.count_before_sequence(connection, statement, context)
