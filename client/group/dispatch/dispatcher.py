@@ -48,6 +48,8 @@ STRIDE = 7_919
 """A prime, so that "any record" soon leaves a run of failing records."""
 MIN_WAITING_READ = 8
 """So many of a partition's waiting records may always be read for their retries."""
+LOOP_WAITING_READ = 100
+"""The same for a loop, which takes them only when it can deliver them."""
 
 Start = Callable[[Record], bool]
 """Starts a record's time limits. Returns False if the record is no longer in flight."""
@@ -388,6 +390,8 @@ class Dispatcher:
         Each is a block in flight, and every step visits all blocks. So when thousands are due,
         most of them stay with the partition's other retries until there is room.
         """
+        if not self._pacing.has_handlers:
+            return LOOP_WAITING_READ
         least = max(MIN_WAITING_READ, self._member.handlers, self.call_records)
         return least + self._waiting_recovered - self._sorted.waiting_counts[partition]
 

@@ -5,6 +5,7 @@ import re
 import pytest
 
 from ringlog.client import Admin, BatchProducer
+from ringlog.client.group.dispatch.dispatcher import LOOP_WAITING_READ
 from ringlog.tools.cli import main
 from tests.fixtures.consumer_group import GROUP, TOPIC, broker_with_topic, member, read
 from tests.fixtures.waiting import until
@@ -36,6 +37,28 @@ def test_health_counts_the_retries_and_says_when_the_next_is_due(tmp_path, capsy
         admin.reset_group(GROUP, TOPIC, "latest", force=True)
         assert admin.describe_group(GROUP).why == ""
         until(lambda: not consumer.health().why)
+
+
+def test_a_loop_reads_only_some_of_its_waiting_records_ahead(tmp_path):
+    """Every step visits them, so thousands would make the consumer CPU-bound."""
+    with (
+        broker_with_topic(tmp_path, partitions=1, records=600) as address,
+        member(address) as consumer,
+    ):
+        records = read(consumer, lambda records: len(records) == 600)
+        for record in records[::2]:
+            consumer.nack(record, reason=ConnectionError())
+        consumer.commit(records[1::2])
+        (assigned,) = consumer._group.core.partitions.values()
+        until(lambda: assigned.range_reader.waiting_count >= LOOP_WAITING_READ)
+        consumer.commit([])
+        assert assigned.range_reader.waiting_count == LOOP_WAITING_READ
+        offsets = set()
+        while len(offsets) < 300:
+            retries = read(consumer, bool)
+            consumer.ack(retries)
+            offsets.update(record.offset for record in retries)
+        assert offsets == set(range(0, 600, 2))
 
 
 def test_health_counts_the_records_that_wait_for_their_key(tmp_path):
