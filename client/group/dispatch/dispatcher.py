@@ -32,6 +32,7 @@ from ringlog.client.group.acks.in_flight_blocks import Span
 from ringlog.client.group.dispatch.prefetching import Prefetching
 from ringlog.client.group.dispatch.quarter import Quarter
 from ringlog.client.group.dispatch.shared_quota import SharedQuota
+from ringlog.client.group.failures.causes import OUTAGES
 from ringlog.client.group.failures.failed_call import FailedCall
 from ringlog.client.group.failures.failed_call import Source as FailureSource
 from ringlog.client.group.failures.pacing import Pacing
@@ -426,7 +427,8 @@ class Dispatcher:
             self._waiting_at_failure = self._in_flight.waiting_delivered
             # A crash charges attempts to many records at once, and their tenant may be down. If all
             # those retries went first, each would double the gap.
-            self._owes_new_record |= record.attempt > 1 and not has_waited
+            is_retry = record.attempt > 1 and not has_waited
+            self._owes_new_record |= is_retry and call.cause in OUTAGES
             # A batch has one permit for all that it names, and its other records have needed that.
             is_named = call.source is FailureSource.BAD_RECORDS
             if not is_named or (has_waited and began_ms != self._charged_batch_ms):
