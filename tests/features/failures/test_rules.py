@@ -2,12 +2,16 @@
 
 Each run logs its calls. `Rules` reads that log, and predicts from it alone which failures use an
 attempt. The allowances are made small, so that a run reaches them within a minute.
+
+The log does not show when acks were collected. So the policy says when a record is passed, and the
+log must show the successes for that.
 """
 
 import asyncio
 import contextlib
 import itertools
 import logging
+import math
 import random
 import urllib.error
 from collections import Counter, defaultdict
@@ -18,6 +22,7 @@ import pytest
 from ringlog.client import RetryLater
 from ringlog.client.group.failures import allowances
 from ringlog.client.group.failures.allowances import Allowance, Kind
+from ringlog.client.group.failures.policy import FailurePolicy
 from tests.features.failures import lockstep
 from tests.features.failures.world import Scenario, World, virtual_loop
 
@@ -38,6 +43,7 @@ ERRORS = {
     "later": (Kind.BAD_DATA, RetryLater),
 }
 FORMS = ("run", "async run", "worker", "batches", "async batches", "poll", "iteration")
+ON_FAILURE = FailurePolicy.on_failure
 
 
 @dataclass
@@ -53,6 +59,7 @@ class LoggedWorld(World):
     def __init__(self, loop, scenario, failure_s):
         super().__init__(loop, scenario)
         self.log = []
+        self.passed_s = defaultdict(lambda: math.inf)
         self._failure_s = failure_s
 
     @contextlib.contextmanager
@@ -66,6 +73,20 @@ class LoggedWorld(World):
             self.failures.update(numbers)
             raise error
         self.stored += numbers
+
+    def watch_policy(self, monkeypatch):
+        """Note when each record first fails after it has been passed."""
+
+        def on_failure(policy, call, *rest):
+            number = call.records[0].offset
+            if (failing := policy.failing(call.records[0])) and policy.is_passed(failing):
+                self.passed_s[number] = min(self.passed_s[number], self.now_s)
+                first = next(one for one in self.log if number in one.numbers)
+                later = (one for one in self.log if one.began_s >= first.ended_s)
+                assert not all(one.has_failed for one in later)
+            return ON_FAILURE(policy, call, *rest)
+
+        monkeypatch.setattr(FailurePolicy, "on_failure", on_failure)
 
     def start(self, consumer, form):
         def handle(given):
@@ -114,7 +135,8 @@ class LoggedWorld(World):
 class Rules:
     """The two cases of waiting, and the gap."""
 
-    def __init__(self, error, key_of):
+    def __init__(self, error, key_of, passed_s):
+        self.passed_s = passed_s
         self.kind = ERRORS[error][0]
         self.is_rate_limit = error == "429"
         self.key_of = key_of
@@ -152,7 +174,8 @@ class Rules:
             return None
         (number,) = call.numbers
         is_bad_data = self.kind is Kind.BAD_DATA
-        if number not in self.has_failed or (number in self.has_waited and not is_bad_data):
+        counts_once = is_bad_data or now_s >= self.passed_s[number]
+        if number not in self.has_failed or (number in self.has_waited and not counts_once):
             self.has_failed.add(number)
             self.row.add(number)
         if self.kind is Kind.OUTAGE:
@@ -209,9 +232,11 @@ def check(seed, form, monkeypatch):
     monkeypatch.setattr(allowances, "ALLOWANCES", SMALL)
     error, scenario, failure_s, mode = draw(seed)
     with virtual_loop(1, seed) as loop:
-        world = LoggedWorld(loop, scenario, failure_s).run(form, mode)
+        world = LoggedWorld(loop, scenario, failure_s)
+        world.watch_policy(monkeypatch)
+        world.run(form, mode)
     has_key_order = mode != "shared" and scenario.keys > 0
-    rules = Rules(error, scenario.key_of if has_key_order else lambda number: number)
+    rules = Rules(error, scenario.key_of if has_key_order else lambda number: number, world.passed_s)
     calls_of = defaultdict(list)
     for call in world.log:
         for number in call.numbers:

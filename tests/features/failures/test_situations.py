@@ -114,6 +114,41 @@ def test_ignored_events_do_not_end_the_wait_of_the_others(down_s):
     assert outcome(scenario, "async run").dead == []
 
 
+@pytest.mark.parametrize(
+    ("error", "settings"),
+    [(RuntimeError, {}), (ConnectionRefusedError, {"max_pause_ms": 15_000})],
+    ids=["bad records", "dead hosts"],
+)
+def test_failing_records_do_not_keep_each_other_waiting_on_a_quiet_topic(error, settings):
+    scenario = Scenario(
+        52,
+        always(range(40), error),
+        sent_at_s=lambda number: 4 * max(0, number - 39),
+        settings=settings,
+        concurrency=4,
+        patience_s=55,
+    )
+    world = outcome(scenario, "async run", kind=Watched)
+    assert world.dead == list(range(40))
+    assert sorted(world.stored) == list(range(40, 52))
+
+
+def test_a_job_ends_soon_after_a_few_successes_have_followed_its_bad_records():
+    class Job(World):
+        def start(self, consumer, _form):
+            async def handle(record):
+                await asyncio.sleep(0.02)
+                self._store([record], is_batch=False)
+
+            self._send(range(self.scenario.count))
+            self._send = lambda _: None
+            return asyncio.create_task(consumer.run(handle, 4, until_end=True))
+
+    world = outcome(Scenario(50, always(range(20, 40), RuntimeError)), "", kind=Job)
+    assert (len(world.stored), len(world.dead_letters())) == (30, 20)
+    assert world.now_s < 20
+
+
 def test_a_record_that_has_waited_for_a_minute_shows_in_the_health():
     states = []
     for patience_s in (50, 70):
