@@ -249,6 +249,28 @@ def test_a_refused_urgent_record_keeps_the_quota_from_other_topics(form, mode):
     assert topics.endswith("bbb")
 
 
+@MODES
+def test_a_tenant_over_its_own_quota_holds_back_no_topic(mode):
+    async def refuse_one_tenant(record):
+        if record.value == b"over":
+            raise urllib.error.HTTPError("/", 429, "", {}, None)
+
+    async def script():
+        await service.run_for(1, "tasks", handlers=4, priority=["urgent"])
+        service.send("urgent", 0, [b"over"])
+        for _ in range(10):
+            service.send("bulk", 0, [b"over", *[b"job"] * 9])
+            await asyncio.sleep(1)
+        await asyncio.sleep(5)
+
+    with virtual_loop(1) as loop:
+        service = Service(loop, refuse_one_tenant, mode)
+        service.create("urgent", 1)
+        service.create("bulk", 1)
+        service.play(script())
+    assert len(service.done) == 90
+
+
 @pytest.mark.parametrize(("members", "timeout_s"), [(1, 0), (3, 0), (2, 6)])
 def test_shared_mode_looks_past_a_long_run_of_failing_records(members, timeout_s):
     with virtual_loop(1) as loop:

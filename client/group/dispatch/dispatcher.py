@@ -21,6 +21,7 @@ The dispatcher does no I/O. The caller holds the consumer's lock.
 """
 
 import enum
+from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 
 from ringlog.client.fetch.fetcher import Fetcher
@@ -236,6 +237,8 @@ class Dispatcher:
             if start(entry.record):
                 call = prefetched.begin_sorted(entry, now_ms)
                 self._on_chosen(entry, source)
+                if entry.kind is not Kind.WAITING:
+                    self.quota.on_first_call(entry.record.topic, 1)
                 self.on_started(now_ms)
                 return call
             self._sorted.remove(entry)
@@ -360,6 +363,9 @@ class Dispatcher:
             entry = None if probes or len(records) >= most else self._first(kinds, source, held)
         for entry in last_in_line.values():
             self._on_chosen(entry, source)
+        if self._member.priority and not is_waiting:
+            for topic, count in Counter(record.topic for record in records).items():
+                self.quota.on_first_call(topic, count)
         return sorted(records, key=self._in_flight.delivery_order)
 
     # -- Loops of the application ------------------------------------------------------------
@@ -435,4 +441,4 @@ class Dispatcher:
                 self._charged_batch_ms = began_ms
                 self._quarter.charge_permit()
         if call.response.is_rate_limit:
-            self.quota.on_refused(record, now_ms)
+            self.quota.on_refused(record, 0 if has_waited else len(call.records), now_ms)
