@@ -321,10 +321,15 @@ def test_unanswered_records_wait_like_any_others():
 
 
 @pytest.mark.parametrize(
-    ("error", "seconds", "letters"),
-    [(ConnectionError, 300, 0), (http(429), 300, 0), (Declined, 60, 100)],
+    ("error", "seconds", "letters", "partitions"),
+    [
+        (ConnectionError, 300, 0, 1),
+        (http(429), 300, 0, 1),
+        (Declined, 60, 100, 1),
+        (Declined, 60, 100, 3),
+    ],
 )
-def test_when_a_job_ends(error, seconds, letters):
+def test_when_a_job_ends(error, seconds, letters, partitions):
     class Job(Watched):
         def start(self, consumer, _form):
             self.consumer = consumer
@@ -335,8 +340,8 @@ def test_when_a_job_ends(error, seconds, letters):
         def handle(self, record):
             self._store([record], is_batch=False)
 
-    with virtual_loop(1) as loop:
-        world = Job(loop, Scenario(150, down(999, error), patience_s=400))
+    with virtual_loop(partitions) as loop:
+        world = Job(loop, Scenario(150, down(999, error), partitions=partitions, patience_s=400))
         with pytest.raises(EndNotReached, match="no call has succeeded"):
             world.run("", "ordered")
         assert seconds <= world.now_s < seconds + 30
