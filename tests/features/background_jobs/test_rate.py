@@ -173,6 +173,9 @@ def test_an_operators_rate_outlasts_members_whose_rate_has_not_changed(tmp_path,
         admin.alter_group("g", rate="1/s")
         assert rate_after_start("1/s") == "1/s"
         assert rate_after_start("20/s") == "20/s"
+        for higher in ("50/s", "off"):
+            admin.alter_group("g", rate=higher)
+            assert rate_after_start("20/s") == "20/s"
 
 
 @pytest.mark.parametrize("change", ["deleted", "deployed"])
