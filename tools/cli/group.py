@@ -41,6 +41,7 @@ from ringlog.tools.cli.output import (
     escape_text,
     print_json,
     print_table,
+    print_text,
     say,
     say_paragraph,
     say_verbatim,
@@ -161,7 +162,12 @@ def describe(
     if found.members:
         _print_members(found)
     _print_settings(found, show_all=show_all)
-    for text in _problems(found):
+    problems = _problems(found)
+    # A group between two nightly runs, or in one slow call, must not look like an error to cron.
+    is_note = found.health == "ok" and diagnose(found).state in {"no consumers", "stalled"}
+    if problems and is_note and not sys.stderr.isatty():
+        print_text(f"note: {problems.pop(0)}")
+    for text in problems:
         say_paragraph(for_named_cluster(f"warning: {text}", stream=sys.stderr))
 
 

@@ -277,6 +277,18 @@ def test_a_partition_that_waits_for_a_permit_or_a_resume_is_not_stalled(broker, 
         assert diagnosis.diagnose(admin.describe_group("billing")).state == "paused"
 
 
+@pytest.mark.parametrize("situation", [no_consumers, missing_ack], ids=["idle", "slow"])
+def test_a_group_that_is_ok_writes_no_error_for_cron(situation, broker, admin, capsys):
+    def shows_note():
+        main(["group", "describe", "billing", "-b", broker.address])
+        output = capsys.readouterr()
+        assert output.err == ""
+        return REASONS[situation] in output.out
+
+    with situation(broker.address, admin):
+        until(shows_note)
+
+
 def test_an_unknown_lag_is_not_zero(broker, admin, capsys):
     with unstarted(broker.address, admin):
         group = admin.describe_group("billing")
