@@ -236,7 +236,9 @@ def check(seed, form, monkeypatch):
         world.watch_policy(monkeypatch)
         world.run(form, mode)
     has_key_order = mode != "shared" and scenario.keys > 0
-    rules = Rules(error, scenario.key_of if has_key_order else lambda number: number, world.passed_s)
+    rules = Rules(
+        error, scenario.key_of if has_key_order else lambda number: number, world.passed_s
+    )
     calls_of = defaultdict(list)
     for call in world.log:
         for number in call.numbers:

@@ -11,7 +11,7 @@ from ringlog.storage.records.codec import encode_batch
 from tests.features.failures.test_order_under_faults import crash
 from tests.features.failures.variants import long
 from tests.features.failures.world import virtual_loop
-from tests.unit.broker.groups.group_broker import GROUP, TOPIC
+from tests.unit.broker.groups.group_broker import GROUP, TOPIC, records_of
 
 PARTITIONS = 3
 CALL_S = 0.2
@@ -27,6 +27,7 @@ class Service:
         self.done = {}
         """The member that has finished each record."""
         self.members = []
+        self.crashed = []
 
     def send(self, are_down):
         values = [b"down" if is_down else b"" for is_down in are_down]
@@ -37,6 +38,10 @@ class Service:
 
     def start(self):
         async def handle(record):
+            if record.value == b"poison":
+                crash(consumer)
+                self.crashed.append(consumer)
+                await asyncio.Event().wait()
             if record.value:
                 raise ConnectionRefusedError
             await asyncio.sleep(CALL_S)
@@ -61,6 +66,18 @@ class Service:
         running.cancel()
         await asyncio.gather(running, return_exceptions=True)
         self.start()
+
+    async def supervise(self, seconds):
+        """Replace the members that a record has killed, and return their number."""
+        until_s = self.loop.time() + seconds
+        while self.loop.time() < until_s:
+            await asyncio.sleep(0.5)
+            for consumer, running in [one for one in self.members if one[0] in self.crashed]:
+                self.members.remove((consumer, running))
+                running.cancel()
+                await asyncio.gather(running, return_exceptions=True)
+                self.start()
+        return len(self.crashed)
 
     async def finish_within(self, seconds, share=1):
         until_s, count = self.loop.time() + seconds, share * self.healthy
@@ -110,5 +127,20 @@ def test_healthy_records_go_on_after_kills(service, kills, seconds):
         for _ in range(kills):
             await service.replace_a_member()
         await service.finish_within(seconds)
+
+    service.loop.run_until_complete(story())
+
+
+def test_a_record_that_kills_its_members_becomes_the_only_dead_letter(service):
+    async def story():
+        bench = service.loop.bench
+        service.send(number % 5 == 0 for number in range(50))
+        bench.produce(encode_batch([b"poison"], timestamps=bench.wall_ms), topic=TOPIC, partition=0)
+        service.send(number % 5 == 0 for number in range(50))
+        service.start()
+        service.start()
+        assert await service.supervise(70) <= 8
+        await service.finish_within(0)
+        assert [one.value for one in records_of(bench, f"{TOPIC}.{GROUP}.dlq", 0)] == [b"poison"]
 
     service.loop.run_until_complete(story())
