@@ -3,6 +3,7 @@
 import pytest
 
 from ringlog.broker.handlers.fetching.fetch import FetchHandler
+from ringlog.broker.replicas.partition import Partition
 from ringlog.client import BatchProducer, Quota
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol.messages import ApiKey
@@ -125,3 +126,23 @@ def test_rights_and_quotas_apply_as_they_are_at_the_response(tmp_path, change):
             header, frames = client.receive()
     assert header.error is None
     assert [b"secret" in bytes(frame) for frame in frames] == [True] * (change == "none")
+
+
+def test_a_record_that_is_not_committed_does_not_come_along(broker, monkeypatch):
+    """A new leader may store another record at its offset."""
+    make_topic(broker.address, "in")
+    with broker.client() as client, BatchProducer(broker.address) as producer:
+        producer.send("in", b"first").result()
+        call(client, g.PrepareGroupRequest("g", ["in"], "auto", 5_000))
+        member = RawMember(client, "shared").start()
+        for value in (b"leased", b"uncommitted"):
+            producer.send("in", value).result()
+        real = Partition.high_watermark.fget
+        held_back = property(lambda self: 2 if self.key.topic == "in" else real(self))
+        monkeypatch.setattr(Partition, "high_watermark", held_back)
+        wait_ms = int(WAIT_TIMEOUT_S * 1000)
+        request = g.AcquireRequest("g", member.id, member.epoch, 1, wait_ms, max_bytes=1000)
+        client.send(ApiKey.ACQUIRE, request)
+        _, (frame,) = client.receive()
+        monkeypatch.undo()
+    assert (b"leased" in bytes(frame), b"uncommitted" in bytes(frame)) == (True, False)

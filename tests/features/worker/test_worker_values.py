@@ -16,6 +16,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 RECORDS = 8_000
 MODULE = """
 import atexit, dataclasses, json, os, time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from ringlog.client import Record
 from ringlog.client.consumer.handlers import batch_scheduler, call_series
@@ -56,6 +57,12 @@ def hold(order: Order):
         (HERE / "new").rename(HERE / "held")
         while not (HERE / "go").exists():
             time.sleep(0.01)
+
+def hang_in_pool(order: Order):
+    count(order)
+    if without_records:
+        (HERE / "held").touch()
+        ThreadPoolExecutor().submit(time.sleep, 3600).result()
 
 def decorate_late(order: Order):
     if callable(current_records.get()):
@@ -145,3 +152,12 @@ def test_a_restart_blames_the_record_of_the_hung_call(shop):
         held = shop.held()
         until(lambda: admin.describe_group("g").partitions[0].committed == RECORDS)
         assert [letter.offset for letter in admin.list_dead_letters("t", "g")] == [held]
+
+
+def test_a_stop_does_not_wait_for_the_threads_of_an_unfinished_call(shop):
+    with shop.worker("hang_in_pool", "--shutdown-timeout=0.1") as process:
+        until((shop.folder / "held").exists)
+        process.terminate()
+        seen, _ = outcome_of(process)
+    rest, _ = shop.work_off("count")
+    assert seen[:-1] + rest == list(range(RECORDS))
