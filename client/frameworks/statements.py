@@ -84,14 +84,15 @@ class _Transaction:
 
 _transactions: WeakKeyDictionary[Any, _Transaction] = WeakKeyDictionary()
 """By the pool's proxy of a connection, which the connection's copies share in SQLAlchemy 1.4."""
-_engines: WeakSet[Any] = WeakSet()
+_heard: WeakSet[Any] = WeakSet()
+"""The engines and connections that have the listeners."""
 _listening = Lock()
 
 
 def follow(connection: Any, *, is_about_to_write: bool) -> None:
     """Note the statements of the transaction that a connection has just begun."""
-    if connection.engine not in _engines:
-        _listen(connection.engine)
+    if connection.engine not in _heard and connection not in _heard:
+        _listen(connection)
     driver = connection.connection.dbapi_connection
     # On MySQL the count takes a query, which a transaction that begins with a write can spare.
     is_spared = is_about_to_write and drivers.is_mysql(driver)
@@ -104,15 +105,22 @@ def _text_of(statement: object) -> str:
     return statement if isinstance(statement, str) else ""
 
 
-def _listen(engine: Any) -> None:
-    """Listen to an engine, since doing so for each connection costs as much as a small query."""
+def _listen(connection: Any) -> None:
+    """Listen to the engine, since doing so for each connection costs as much as a small query.
+
+    An engine that has other listeners is left alone. Another thread may be calling them now, and
+    SQLAlchemy would fail its statement if their list changed.
+    """
     from sqlalchemy import event
 
+    engine = connection.engine
     with _listening:
-        if engine not in _engines:
-            event.listen(engine, "before_cursor_execute", _before)
-            event.listen(engine, "after_cursor_execute", _after)
-            _engines.add(engine)
+        if engine not in _heard:
+            others = engine.dispatch.before_cursor_execute or engine.dispatch.after_cursor_execute
+            target = connection if others else engine
+            event.listen(target, "before_cursor_execute", _before)
+            event.listen(target, "after_cursor_execute", _after)
+            _heard.add(target)
 
 
 def _before(connection: Any, *arguments: Any) -> None:

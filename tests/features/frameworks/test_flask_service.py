@@ -5,6 +5,7 @@ import subprocess
 import sys
 import threading
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager, suppress
 
 import pytest
@@ -345,3 +346,27 @@ def test_a_read_costs_one_cheap_query(broker, shop, monkeypatch):
     with consumer_of(broker.address, "t", group_id="g") as consumer:
         consumer.run(lambda _record: shop.session.get(shop.Item, 1), until_end=True)
     assert queries == [db_drivers._POSTGRESQL_ID] * 3
+
+
+@each_database
+def test_another_thread_may_be_in_a_listener_of_the_engine(broker, shop):
+    is_in_listener, has_handled = threading.Event(), threading.Event()
+
+    @sa.event.listens_for(shop.engine, "before_cursor_execute")
+    def trace(*_):
+        if not is_in_listener.is_set():
+            is_in_listener.set()
+            has_handled.wait(WAIT_TIMEOUT_S)
+
+    def handle(record):
+        with shop.session.begin_nested() as savepoint:  # only the statements show that it is undone
+            shop.session.add(shop.Item(n=record.offset))
+            shop.session.flush()
+            savepoint.rollback()
+        has_handled.set()
+
+    with ThreadPoolExecutor() as pool:
+        query = pool.submit(shop.stored)
+        assert is_in_listener.wait(WAIT_TIMEOUT_S)
+        assert run(broker, handle, 2) == []
+    assert query.result() == []
