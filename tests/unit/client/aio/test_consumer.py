@@ -361,7 +361,7 @@ async def test_replay_is_bounded_and_does_not_move_positions(broker: ScriptedBro
         assert await consumer.position("t", 0) == 2
         assert len([one async for one in consumer.replay("two")]) == 10
         with pytest.raises(InvalidArgument):
-            consumer.replay("t", "earliest")  # type: ignore[arg-type]  # deliberately wrong
+            consumer.replay("t", "soon")  # type: ignore[arg-type]  # deliberately wrong
         # A replay that is closed early releases its resources.
         early = consumer.replay("t")
         async for _ in early:
