@@ -12,9 +12,9 @@ from ringlog.client.protocol.struct import Message
 CHANGED_IN_PLACE = {
     "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "JournalScan", "Member",
     "PartitionReport", "RecoveryReport", "RunningRecord", "Session", "TimedCall",
-    "AsyncScheduledDelivery", "ScheduledDelivery", "Call", "Hold", "Row", "FailingRecord",
+    "AsyncScheduledDelivery", "ScheduledDelivery", "Call", "Hold", "Streak", "FailingRecord",
     "Batch", "NativeProduce", "ProduceCall", "RunState", "Task", "WaitingAcquire", "Writer",
-    "Entry",
+    "Entry", "ValueHandler",
     "ModelBytesType", "ModelType",  # like msgspec's own, which a recursive type completes later
 }  # fmt: skip
 """Public structs that hold mutable state. Protocol messages are also exempt."""

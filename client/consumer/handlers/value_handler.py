@@ -4,14 +4,14 @@
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from ringlog.client.record import Record
 
 
-@dataclass(slots=True)
-class ValueHandler:
+class ValueHandler(msgspec.Struct):
     """Two ways to call the same function, between which the consumer chooses for each call."""
 
     handle_records: Callable[[Any], object]
