@@ -67,8 +67,8 @@ def _ringlog(stack: ExitStack, workdir: Path, mode: str) -> _Worker:
     address = stack.enter_context(running_broker(folder))
     with Admin(address) as admin:
         admin.create_topic(_TOPIC, partitions=4)
-    command = f"ringlog worker {worker_functions.__name__}:note_delay -b {address} --mode {mode}"
-    pid = _start(stack, workdir, f"{command} --topic {_TOPIC} --group workers")
+    words = ["ringlog", "worker", f"{worker_functions.__name__}:note_delay", "-b", address]
+    pid = _start(stack, workdir, [*words, "--mode", mode, "--topic", _TOPIC, "--group", "workers"])
     producer = stack.enter_context(BatchProducer(address, value_serializer="json"))
     send = partial(producer.send_and_wait, _TOPIC, timeout=TIMEOUT_S)
     return _Worker(f"ringlog worker, {mode}", pid, send)
@@ -79,15 +79,15 @@ def _celery(stack: ExitStack, workdir: Path) -> _Worker:
 
     url = f"redis://{stack.enter_context(redis_server(workdir)).address}"
     options = "--pool threads --without-gossip --without-mingle --without-heartbeat"
-    pid = _start(stack, workdir, f"celery -A {APP} -b {url} worker {options}")
+    pid = _start(stack, workdir, ["celery", "-A", APP, "-b", url, "worker", *options.split()])
     app = stack.enter_context(Celery(broker=url, set_as_current=False))
     return _Worker(
         "Celery on Redis", pid, lambda task: app.send_task("note_delay", [task], ignore_result=True)
     )
 
 
-def _start(stack: ExitStack, workdir: Path, command: str) -> int:
-    words = (sys.executable, "-m", *command.split(), "--concurrency", "8")
+def _start(stack: ExitStack, workdir: Path, command: list[str]) -> int:
+    words = (sys.executable, "-m", *command, "--concurrency", "8")
     return stack.enter_context(Server(workdir, words, free_port(), is_ready=lambda: True)).pid
 
 
